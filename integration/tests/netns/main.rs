@@ -15,6 +15,7 @@ mod doctor;
 mod each_change;
 mod environment;
 mod failover_report;
+mod fault_table;
 mod floating_ip;
 mod forwarder;
 mod handshakes;

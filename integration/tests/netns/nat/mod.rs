@@ -10,6 +10,7 @@ pub(crate) mod network;
 mod pgbench;
 mod server_replies;
 mod source_nat;
+mod source_nat_servers;
 mod translation;
 
 use std::net::{IpAddr, SocketAddr};

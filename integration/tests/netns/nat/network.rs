@@ -85,7 +85,7 @@ pub(crate) struct Network {
     pub(crate) far: Netns,
     pub(crate) switch: Netns,
     /// A veth receives from XDP only while it has a program itself.
-    _pass_programs: Vec<OwnedFd>,
+    pass_programs: Vec<OwnedFd>,
 }
 
 impl Network {
@@ -97,17 +97,7 @@ impl Network {
         ip(&switch, "link add subnet2 up type bridge mcast_snooping 0");
         let mut pass_programs = Vec::new();
         let mut plug = |netns: &Netns, interface: &str, subnet: u8, number: u8| {
-            let port = format!("port{subnet}-{number}");
-            cable((&switch, &port), (netns, interface), if subnet == 1 { FRONT_MTU } else { MTU });
-            ip(&switch, &format!("link set {port} master subnet{subnet}"));
-            add_addresses(netns, interface, subnet, number);
-            if forwarder() == ForwarderKind::Xdp {
-                let index = switch.netlink().unwrap().link(&port).unwrap().index;
-                switch.enter(|| prepare_xdp_peer(&port)).unwrap().unwrap();
-                netns.enter(|| prepare_xdp_peer(interface)).unwrap().unwrap();
-                pass_programs
-                    .push(switch.enter(|| phalanx_forwarder_xdp::attach_pass(index)).unwrap().unwrap());
-            }
+            pass_programs.extend(plug(&switch, (netns, interface), subnet, number));
         };
         plug(&router, "eth0", 1, 1);
         plug(&inner_router, "eth0", 2, 2);
@@ -137,7 +127,16 @@ impl Network {
                 ip(member, &format!("route add {} via {}", family.subnet(3), family.address(2, 2)));
             }
         }
-        Self { client, router, members, near, inner_router, far, switch, _pass_programs: pass_programs }
+        Self { client, router, members, near, inner_router, far, switch, pass_programs }
+    }
+
+    /// Moves the near backend to the members' first subnet, where it is host 21 too.
+    pub(crate) fn plug_near_backend_into_front(&mut self) {
+        ip(&self.near, "link set eth0 down");
+        self.pass_programs.extend(plug(&self.switch, (&self.near, "eth1"), 1, 21));
+        for family in FAMILIES {
+            ip(&self.near, &format!("route add default via {}", family.router()));
+        }
     }
 
     /// Makes the router send the packets for the VIP, and for the backends' own addresses, to one member.
@@ -168,6 +167,20 @@ fn host(name: &str, forwards: bool) -> Netns {
     ];
     netns.sysctl(&settings).unwrap();
     netns
+}
+
+/// Connects an interface to a subnet of the switch. Returns the program that the port needs with XDP.
+fn plug(switch: &Netns, (netns, interface): (&Netns, &str), subnet: u8, number: u8) -> Option<OwnedFd> {
+    let port = format!("port{subnet}-{number}");
+    cable((switch, &port), (netns, interface), if subnet == 1 { FRONT_MTU } else { MTU });
+    ip(switch, &format!("link set {port} master subnet{subnet}"));
+    add_addresses(netns, interface, subnet, number);
+    (forwarder() == ForwarderKind::Xdp).then(|| {
+        let index = switch.netlink().unwrap().link(&port).unwrap().index;
+        switch.enter(|| prepare_xdp_peer(&port)).unwrap().unwrap();
+        netns.enter(|| prepare_xdp_peer(interface)).unwrap().unwrap();
+        switch.enter(|| phalanx_forwarder_xdp::attach_pass(index)).unwrap().unwrap()
+    })
 }
 
 fn cable(one: (&Netns, &str), other: (&Netns, &str), mtu: u32) {

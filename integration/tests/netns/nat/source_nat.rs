@@ -1,7 +1,6 @@
 //! Method `snat`, with backends that have no route to the clients.
 
-use std::io::ErrorKind;
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 use phalanx::lab::netns::Netns;
@@ -10,7 +9,7 @@ use phalanx_flow::encap::BareSegment;
 use phalanx_flow::key::TCP;
 use phalanx_flow::packet::tcp_flags;
 use phalanx_forwarder::rewrite::bare_packet;
-use phalanx_integration::{SOON, text, until};
+use phalanx_integration::{text, until};
 use phalanx_netlink::RoutedSender;
 use serde_json::Value;
 
@@ -95,7 +94,6 @@ fn serves_unchanged_backends() {
         discovers_path_mtus(&site, family);
     }
     doctor_tests_the_way_back(&site);
-    passes_icmp_errors_of_syns_on(&site);
 
     std::fs::write(&file, source_nat_alone().replace("10.0.2.224/28", "10.0.2.208/28")).unwrap();
     let _open = open_to_all(&site, 1);
@@ -180,18 +178,6 @@ fn doctor_tests_the_way_back(site: &NatSite) {
         check.contains("10.0.3.21:8080 of service port80-v4 accepts no SYN from 10.0.2.232, 10.0.2.233, or")
     });
     ip(&site.network.far, &format!("route del {route}"));
-}
-
-/// The router in front of the far backend rejects the SYNs, but not the health checks.
-fn passes_icmp_errors_of_syns_on(site: &NatSite) {
-    let rule = format!("from {} prohibit", prefix(Family::V4));
-    ip(&site.network.inner_router, &format!("rule add {rule}"));
-    until("a client is told at once", || {
-        let connect = || TcpStream::connect_timeout(&web(Family::V4), SOON);
-        let result = site.network.client.enter(connect).unwrap();
-        result.is_err_and(|error| error.kind() == ErrorKind::HostUnreachable)
-    });
-    ip(&site.network.inner_router, &format!("rule del {rule}"));
 }
 
 /// With tc and XDP, the restarted daemon adopts the source index.

@@ -88,7 +88,9 @@ fn member_that_was_killed_replaces_its_previous_forwarder() {
 fn members_change_their_kind_one_by_one() {
     const KINDS: [&str; 3] = ["tc", "rawsock", "xdp"];
     let mut site = untuned_with(3);
-    site.world.prepare_for_xdp(1).expect("a link for XDP");
+    for id in site.ids() {
+        site.world.prepare_for_xdp(id).expect("a link for XDP");
+    }
     for (id, kind) in (1..).zip(KINDS) {
         configure_kind(&site, id, kind, &site.web());
     }

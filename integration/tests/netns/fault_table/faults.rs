@@ -1,0 +1,218 @@
+//! The faults, their repairs, and the problems that they may cause.
+
+use std::process::Command;
+
+use phalanx::lab::netns::Netns;
+use phalanx_config::{GOSSIP_PORT, HANDOFF_PORT, TRANSFER_PORT};
+use phalanx_integration::{forwarder, ip, stdout_of};
+use phalanx_netlink::{BpfInstruction, LoadedProgram, Tcx, TcxLink};
+
+use super::Target;
+use super::recipes::{Recipe, Site};
+use super::traffic::Kind;
+use crate::nat::network::Family;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fault {
+    PowerLoss,
+    /// SIGKILL for the daemon.
+    Kill,
+    /// As by `systemctl restart`.
+    Restart,
+    /// The same, on all members at once.
+    RestartAll,
+    /// SIGSTOP for the daemon.
+    Pause,
+    /// The NIC towards the clients loses its carrier.
+    Cable,
+    /// It keeps its carrier, but its switch port passes no frames.
+    SilentPort,
+    /// The default route.
+    LostRoute,
+    /// The host's firewall drops a port.
+    GossipBlocked,
+    TransferBlocked,
+    /// The switch drops them, because the forwarders see hand-offs before the host's firewall does.
+    HandOffsBlocked,
+    /// Another tc program attaches in front, and accepts every packet.
+    ForeignProgram,
+}
+
+pub(super) const FAULTS: [Fault; 12] = [
+    Fault::PowerLoss,
+    Fault::Kill,
+    Fault::Restart,
+    Fault::RestartAll,
+    Fault::Pause,
+    Fault::Cable,
+    Fault::SilentPort,
+    Fault::LostRoute,
+    Fault::GossipBlocked,
+    Fault::TransferBlocked,
+    Fault::HandOffsBlocked,
+    Fault::ForeignProgram,
+];
+
+/// What a member reports that has lost its only NIC, and what the others report about it.
+const OF_ISOLATION: &[&str] = &[
+    "backend_unhealthy",
+    "backends_unreachable",
+    "bfd_down",
+    "bgp_peering_down",
+    "clients_unreachable",
+    "interface_unavailable",
+    "member_down",
+    "member_isolated",
+    "no_next_hop",
+    "router_silent",
+    "service_fails_open",
+    "vip_not_advertised",
+];
+
+impl Fault {
+    pub(super) fn applies(self, recipe: Recipe, target: Target) -> bool {
+        match self {
+            Self::RestartAll => target == Target::Holder && forwarder().is_in_kernel(),
+            Self::TransferBlocked | Self::HandOffsBlocked => recipe != Recipe::Proxies,
+            _ => true,
+        }
+    }
+
+    /// Returns true if the server on the member is out of the clients' reach.
+    pub(super) fn takes_server(self, recipe: Recipe) -> bool {
+        recipe == Recipe::FloatingIp
+            && matches!(self, Self::PowerLoss | Self::Cable | Self::SilentPort | Self::LostRoute)
+    }
+
+    /// Returns true for the limits in docs/reference/failures.md.
+    pub(super) fn may_break(self, recipe: Recipe, kind: Kind) -> bool {
+        match (self, recipe) {
+            // The member's kernel has the VIP, and resets the connections of another member's server.
+            (Self::ForeignProgram, Recipe::FloatingIp) => true,
+            (Self::RestartAll, Recipe::FloatingIp) => kind == Kind::OnMember,
+            // Both sides of the partition keep their routes.
+            (Self::GossipBlocked, Recipe::Bgp) => true,
+            _ => false,
+        }
+    }
+
+    /// Returns false for the limits in docs/reference/failures.md with which some new connections fail until the repair.
+    pub(super) fn can_resume(self, recipe: Recipe) -> bool {
+        !matches!((self, recipe), (Self::LostRoute, Recipe::FloatingIp) | (Self::GossipBlocked, Recipe::Bgp))
+    }
+
+    /// The problems that name the cause. One of them must be reported.
+    pub(super) fn causes(self, recipe: Recipe) -> &'static [&'static str] {
+        match (self, recipe) {
+            (_, Recipe::Proxies) | (Self::Restart | Self::RestartAll, _) => &[],
+            (Self::PowerLoss | Self::Kill, _) => &["member_down"],
+            (Self::Pause, _) => &["member_down", "member_paused"],
+            (Self::Cable, _) => &["interface_unavailable"],
+            (Self::SilentPort, Recipe::TwoNics) => &["clients_unreachable"],
+            (Self::SilentPort, _) => &["member_down"],
+            (Self::LostRoute, Recipe::Direct) => &[],
+            (Self::LostRoute, Recipe::FloatingIp) => &["backend_handshakes_fail"],
+            (Self::LostRoute, _) => &["clients_unreachable"],
+            (Self::GossipBlocked, _) => &["member_down", "split_brain"],
+            (Self::TransferBlocked, _) => &["transfer_port_blocked"],
+            (Self::HandOffsBlocked, _) => &["handoffs_blocked"],
+            // With two NICs, no echo passes the one that has the program.
+            (Self::ForeignProgram, _) if recipe == Recipe::TwoNics || forwarder().as_str() != "tc" => &[],
+            (Self::ForeignProgram, _) => &["forwarder_bypassed"],
+        }
+    }
+
+    /// The further problems that are true.
+    pub(super) fn consequences(self, recipe: Recipe) -> &'static [&'static str] {
+        match (self, recipe) {
+            (Self::Cable | Self::SilentPort, Recipe::TwoNics) => {
+                &["clients_unreachable", "member_not_on_lan", "router_misses_member"]
+            }
+            (Self::Cable | Self::SilentPort, _) => OF_ISOLATION,
+            (Self::PowerLoss, Recipe::FloatingIp) => &["backend_unhealthy", "no_next_hop"],
+            (Self::GossipBlocked, _) => &["member_isolated"],
+            (Self::HandOffsBlocked, Recipe::Bgp) => &["member_isolated"],
+            // Each member suspects the other, so both claim the addresses until one cedes them.
+            (Self::HandOffsBlocked, _) => &["split_brain"],
+            _ => &[],
+        }
+    }
+
+    /// Returns what must live until the repair.
+    pub(super) fn inject(self, site: &mut Site, id: u32) -> Option<TcxLink> {
+        match self {
+            Self::PowerLoss => {
+                set_ports(site, id, "down");
+                site.kill(id);
+                site.lose_memory(id);
+            }
+            Self::Kill => site.kill(id),
+            Self::Restart => site.restart(&[id]),
+            Self::RestartAll => site.restart(&Vec::from_iter(1..=site.recipe.members())),
+            Self::Pause => site.pause(id),
+            Self::Cable => set_front_port(site, id, "down"),
+            Self::SilentPort => set_front_port(site, id, "nomaster"),
+            Self::LostRoute => _ = ip(site.host(id), "route del default"),
+            Self::GossipBlocked if site.recipe == Recipe::Proxies => block(site.host(id), "ip protocol vrrp"),
+            Self::GossipBlocked => block(site.host(id), &format!("udp dport {GOSSIP_PORT}")),
+            Self::TransferBlocked => block(site.host(id), &format!("udp dport {TRANSFER_PORT}")),
+            Self::HandOffsBlocked => {
+                let port = format!("port{}-{}", site.recipe.cluster_subnet(), 10 + id);
+                let chain = format!(
+                    "type filter hook ingress device \"{port}\" priority 0; udp dport {HANDOFF_PORT} drop;"
+                );
+                nft(&site.network.switch, &format!("table netdev fault {{ chain c {{ {chain} }}; }}"));
+            }
+            Self::ForeignProgram => return Some(attach_accepting_program(site.host(id))),
+        }
+        None
+    }
+
+    pub(super) fn repair(self, site: &mut Site, id: u32, injected: Option<TcxLink>) {
+        match self {
+            Self::PowerLoss => {
+                set_ports(site, id, "up");
+                site.spawn(id);
+            }
+            Self::Kill => site.spawn(id),
+            Self::Restart | Self::RestartAll => {}
+            Self::Pause => site.resume(id),
+            Self::Cable => set_front_port(site, id, "up"),
+            Self::SilentPort => set_front_port(site, id, "master subnet1"),
+            Self::LostRoute => {
+                _ = ip(site.host(id), &format!("route add default via {}", Family::V4.router()))
+            }
+            Self::GossipBlocked | Self::TransferBlocked => nft(site.host(id), "delete table inet fault"),
+            Self::HandOffsBlocked => nft(&site.network.switch, "delete table netdev fault"),
+            Self::ForeignProgram => drop(injected),
+        }
+    }
+}
+
+fn set_front_port(site: &Site, id: u32, setting: &str) {
+    ip(&site.network.switch, &format!("link set port1-{} {setting}", 10 + id));
+}
+
+fn set_ports(site: &Site, id: u32, setting: &str) {
+    set_front_port(site, id, setting);
+    ip(&site.network.switch, &format!("link set port2-{} {setting}", 10 + id));
+}
+
+fn block(host: &Netns, selector: &str) {
+    nft(
+        host,
+        &format!("table inet fault {{ chain c {{ type filter hook input priority 0; {selector} drop; }}; }}"),
+    );
+}
+
+fn nft(netns: &Netns, script: &str) {
+    stdout_of(netns, Command::new("nft").arg(script));
+}
+
+pub(super) fn attach_accepting_program(host: &Netns) -> TcxLink {
+    // `ret #0`, which is `TC_ACT_OK`.
+    let program =
+        LoadedProgram::load("agent", &[BpfInstruction { code: 6, jt: 0, jf: 0, k: 0 }], None).unwrap();
+    let index = host.netlink().unwrap().link("eth0").unwrap().index;
+    host.enter(Tcx::open).unwrap().unwrap().link_first(index, &program).expect("tcx, of Linux 6.6")
+}

@@ -1,0 +1,121 @@
+//! The manual's recipes under ordinary faults, with several kinds of clients at once. Each test is one recipe, with the faults
+//! on the member that has the VIP or on another. `PHALANX_FAULTS=Cable,Pause` selects faults.
+//!
+//! A cell passes if no connection breaks unless its server is gone, service resumes, a problem names the cause and none names
+//! another, and the problems end after the repair. It prints the longest stall of each kind of client, in seconds,
+//! from the fault and from the repair. Members distrust idle records for about a minute after a merge, so measure a fault
+//! that follows one on its own.
+
+mod faults;
+mod proxies;
+mod recipes;
+mod traffic;
+mod variants;
+
+use std::collections::BTreeSet;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use self::faults::{FAULTS, Fault};
+use self::recipes::{Recipe, Site};
+use self::traffic::Traffic;
+
+/// Every connection of the pool is idle at some fault, and is used during it.
+const WARM_UP: Duration = traffic::POOL_INTERVAL;
+const LEAST_FAULT: Duration = Duration::from_secs(8);
+/// The time by which service must have resumed, and the cause must be reported.
+const LONGEST_FAULT: Duration = Duration::from_secs(25);
+/// Some problems stay for a minute after their cause.
+const LONGEST_RECOVERY: Duration = Duration::from_secs(90);
+
+/// The member that gets the faults.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Target {
+    Holder,
+    Other,
+}
+
+fn check(recipe: Recipe, target: Target) {
+    let selected = std::env::var("PHALANX_FAULTS").ok();
+    let is_selected = |fault: &Fault| {
+        selected.as_ref().is_none_or(|all| all.split(',').any(|one| one == format!("{fault:?}")))
+    };
+    let mut site = Site::start(recipe);
+    let mut failures = Vec::new();
+    for fault in FAULTS.into_iter().filter(is_selected).filter(|fault| fault.applies(recipe, target)) {
+        let (stalls, found) = run_cell(&mut site, target, fault);
+        println!("| {recipe:?} | {target:?} | {fault:?} | {stalls} | {}", found.join("; "));
+        failures.extend(found.into_iter().map(|failure| format!("{fault:?}: {failure}")));
+    }
+    // keepalived and HAProxy are only measured.
+    assert!(failures.is_empty() || recipe == Recipe::Proxies, "{}", failures.join("\n"));
+}
+
+/// Returns the stalls, and what has failed.
+fn run_cell(site: &mut Site, target: Target, fault: Fault) -> (String, Vec<String>) {
+    let holder = site.holder();
+    let next = holder % site.recipe.members() + 1;
+    let (id, survivor) = if target == Target::Holder { (holder, next) } else { (next, holder) };
+    let traffic = Traffic::start(site, survivor);
+    sleep(WARM_UP);
+
+    let mut failures = Vec::new();
+    let causes = fault.causes(site.recipe);
+    let injected = fault.inject(site, id);
+    let began = Instant::now();
+    let mut reported = BTreeSet::new();
+    let (mut has_resumed, mut is_named) = (false, false);
+    while began.elapsed() < if has_resumed && is_named { LEAST_FAULT } else { LONGEST_FAULT } {
+        sleep(Duration::from_millis(500));
+        reported.extend(site.problems());
+        is_named = causes.is_empty() || causes.iter().any(|cause| reported.contains(*cause));
+        has_resumed = has_resumed || traffic::is_served(site);
+    }
+    if !has_resumed && fault.can_resume(site.recipe) {
+        failures.push("service does not resume".to_owned());
+    }
+    if !is_named {
+        failures.push(format!("no problem is one of {causes:?}"));
+    }
+    reported.retain(|code| !causes.contains(&&**code) && !fault.consequences(site.recipe).contains(&&**code));
+    if !reported.is_empty() {
+        failures.push(format!("false problems: {reported:?}"));
+    }
+
+    let repaired = Instant::now();
+    fault.repair(site, id, injected);
+    site.until_settled();
+    let outcome = traffic.finish();
+    let gone = fault.takes_server(site.recipe).then_some(id);
+    failures.extend(outcome.broken(gone, |kind| fault.may_break(site.recipe, kind)));
+    while !site.problems().is_empty() && repaired.elapsed() < LONGEST_RECOVERY {
+        sleep(Duration::from_secs(1));
+    }
+    if repaired.elapsed() >= LONGEST_RECOVERY {
+        failures.push(format!("problems stay: {:?}", site.problems()));
+    }
+    (outcome.stalls(gone, repaired), failures)
+}
+
+macro_rules! rows {
+    ($($name:ident: $recipe:ident, $target:ident;)*) => {$(
+        #[test]
+        fn $name() {
+            check(Recipe::$recipe, Target::$target);
+        }
+    )*};
+}
+
+rows! {
+    pair_with_faults_of_the_holder: Pair, Holder;
+    pair_with_faults_of_the_standby: Pair, Other;
+    two_nics_with_faults_of_the_holder: TwoNics, Holder;
+    two_nics_with_faults_of_the_standby: TwoNics, Other;
+    direct_pair_with_faults_of_the_holder: Direct, Holder;
+    direct_pair_with_faults_of_the_standby: Direct, Other;
+    floating_ip_with_faults_of_the_holder: FloatingIp, Holder;
+    floating_ip_with_faults_of_the_standby: FloatingIp, Other;
+    bgp_with_faults_of_one_of_three: Bgp, Holder;
+    proxies_with_faults_of_the_holder: Proxies, Holder;
+    proxies_with_faults_of_the_standby: Proxies, Other;
+}

@@ -1,0 +1,276 @@
+//! The manual's recipes, with the default settings.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::process::Command;
+use std::time::Duration;
+
+use phalanx::lab::member::HASH_SEED;
+use phalanx::lab::metrics;
+use phalanx::lab::netns::Netns;
+use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::bgp_router::{BgpRouter, Neighbour};
+use phalanx_integration::{
+    Daemons, SMALL_TABLE, SiteDirectory, forwarder, ip, output, program, until, within,
+};
+
+use super::proxies::Proxy;
+use super::traffic::{self, PORT, Server};
+use crate::nat::network::{Family, Network};
+
+const V4: Family = Family::V4;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Recipe {
+    /// The README's: two members, ARP and `snat`.
+    Pair,
+    /// The same, with the backend and the cluster's traffic on a second NIC.
+    TwoNics,
+    /// Two members with the method `l2`.
+    Direct,
+    FloatingIp,
+    /// Three members with BGP, BFD and `snat`.
+    Bgp,
+    /// keepalived and HAProxy in the place of [`Self::Pair`].
+    Proxies,
+}
+
+impl Recipe {
+    pub(super) fn members(self) -> u32 {
+        if self == Self::Bgp { 3 } else { 2 }
+    }
+
+    pub(super) fn cluster_subnet(self) -> u8 {
+        if self == Self::TwoNics { 2 } else { 1 }
+    }
+
+    pub(super) fn vip(self) -> SocketAddr {
+        (V4.address(if self == Self::Bgp { 9 } else { 1 }, 100), PORT).into()
+    }
+
+    pub(super) fn has_udp(self) -> bool {
+        self == Self::Direct
+    }
+
+    fn backend(self) -> IpAddr {
+        V4.address(self.cluster_subnet(), 21)
+    }
+
+    fn services(self) -> String {
+        let backend = format!("backend = [{{ address = \"{}\" }}]", self.backend());
+        let source = V4.address(if self == Self::Bgp { 9 } else { self.cluster_subnet() }, 224);
+        let service = |name: &str, lines: String| {
+            let address = self.vip().ip();
+            format!("[[service]]\nname = \"{name}\"\naddress = \"{address}\"\nport = {PORT}\n{lines}\n")
+        };
+        let checked = |lines: String| service("app", lines + "\nhealth = { kind = \"tcp\" }");
+        match self {
+            Self::Direct => {
+                let direct = format!("method = \"l2\"\n{backend}");
+                service("datagrams", format!("protocol = \"udp\"\n{direct}")) + &checked(direct)
+            }
+            Self::FloatingIp => checked("backends = \"members\"".to_owned()),
+            _ => checked(format!("method = \"snat\"\nsource = \"{source}/29\"\n{backend}")),
+        }
+    }
+}
+
+/// A recipe's running members or proxies, and its servers.
+pub(super) struct Site {
+    pub(super) recipe: Recipe,
+    pub(super) daemons: Daemons,
+    proxies: Vec<Proxy>,
+    _servers: Vec<Server>,
+    _router: Option<BgpRouter>,
+    pub(super) network: Network,
+}
+
+impl Site {
+    pub(super) fn start(recipe: Recipe) -> Self {
+        let network = network(recipe);
+        let servers = if recipe == Recipe::FloatingIp {
+            network.members.iter().zip(1..).map(|(host, id)| Server::start(host, id, None)).collect()
+        } else {
+            vec![Server::start(&network.near, 0, recipe.has_udp().then(|| recipe.vip()))]
+        };
+        let router = (recipe == Recipe::Bgp).then(|| {
+            let neighbours = [1, 2, 3].map(|id| Neighbour { bfd: true, ..Neighbour::new(V4.member(id)) });
+            BgpRouter::bird(
+                &network.router,
+                &neighbours,
+                "protocol kernel { merge paths; ipv4 { export all; }; }",
+            )
+        });
+        let mut site = Self {
+            recipe,
+            daemons: Daemons::new(
+                network.members.clone(),
+                &program(),
+                SiteDirectory::temporary().with_pins(),
+            ),
+            proxies: network
+                .members
+                .iter()
+                .filter(|_| recipe == Recipe::Proxies)
+                .map(|_| Proxy::default())
+                .collect(),
+            _servers: servers,
+            _router: router,
+            network,
+        };
+        for id in 1..=recipe.members() {
+            site.configure(id);
+            site.spawn(id);
+        }
+        site.until_settled();
+        site
+    }
+
+    fn configure(&self, id: u32) {
+        let recipe = self.recipe;
+        let seeds = [1, 2].map(|seed| V4.address(recipe.cluster_subnet(), 10 + seed).to_string());
+        let interfaces = if recipe == Recipe::TwoNics { &["eth0", "eth1"][..] } else { &["eth0"] };
+        let advertising = if recipe == Recipe::Bgp {
+            format!(
+                "[bgp]\nasn = 65001\n[[bgp.peer]]\naddress = \"{}\"\nasn = 65000\nbfd = true",
+                V4.router()
+            )
+        } else {
+            "answer_arp = true".to_owned()
+        };
+        let text = format!(
+            "[member]\nid = {id}\nname = \"lb{id}\"\nseeds = {seeds:?}\n{advertising}\n\
+             [cluster]\nname = \"faults\"\nkey_file = \"cluster.key\"\nhash_seed = \"{HASH_SEED}\"\n\
+             [forwarder]\nkind = \"{}\"\ninterfaces = {interfaces:?}\n{SMALL_TABLE}\npin_dir = \"{}\"\n\
+             [admin]\nlisten = \"{}\"\n{}",
+            forwarder().as_str(),
+            self.daemons.directory.pin_dir(id).display(),
+            metrics::ADMIN,
+            recipe.services(),
+        );
+        let member = self.daemons.member(id);
+        member.configure(&member.with_state_dir(&member.with_socket(&text))).unwrap();
+    }
+
+    pub(super) fn host(&self, id: u32) -> &Netns {
+        &self.network.members[id as usize - 1]
+    }
+
+    /// The member to which the router sends the VIP's packets. With BGP that is each, so this returns the first.
+    pub(super) fn holder(&self) -> u32 {
+        let entry = ip(&self.network.router, &format!("neighbour show {}", self.recipe.vip().ip()));
+        let mac = |id| self.host(id).netlink().unwrap().link("eth0").unwrap().mac.unwrap().to_string();
+        self.daemons.ids().find(|id| entry.contains(&mac(*id))).unwrap_or(1)
+    }
+
+    pub(super) fn until_settled(&self) {
+        if self.recipe == Recipe::Proxies {
+            let has_vip = |id| ip(self.host(id), "address").contains(&self.recipe.vip().ip().to_string());
+            until("the first proxy has the VIP", || has_vip(1) && !has_vip(2));
+            // After both were master, the router may keep the backup's MAC address for a minute.
+            ip(&self.network.router, "neighbour flush dev eth0");
+        } else {
+            self.daemons.until_settled();
+        }
+        within(phalanx_integration::SOON, Duration::from_millis(300), "clients are served", || {
+            traffic::is_served(self)
+        });
+    }
+
+    /// The codes of the problems that any running member lists.
+    pub(super) fn problems(&self) -> BTreeSet<String> {
+        let running = self.daemons.ids().filter(|id| self.daemons.member(*id).is_running());
+        let lists = running.map(|id| self.daemons.ask(id, "/v1/problems")["problems"].take());
+        let all = lists.flat_map(|list| list.as_array().cloned().unwrap_or_default());
+        all.map(|problem| problem["code"].as_str().unwrap().to_owned()).collect()
+    }
+
+    pub(super) fn spawn(&mut self, id: u32) {
+        let Some(proxy) = self.proxies.get_mut(id as usize - 1) else { return self.daemons.spawn(id) };
+        let ends = [self.recipe.vip(), (self.recipe.backend(), PORT).into()];
+        proxy.start(&self.network.members[id as usize - 1], self.daemons.directory.path(), id, ends);
+    }
+
+    /// Kills the daemon, or HAProxy.
+    pub(super) fn kill(&mut self, id: u32) {
+        match self.proxies.get_mut(id as usize - 1) {
+            Some(proxy) => proxy.haproxy = None,
+            None => self.daemons.kill(id),
+        }
+    }
+
+    /// Removes what outlives a killed process, but not a power loss.
+    pub(super) fn lose_memory(&mut self, id: u32) {
+        if let Some(proxy) = self.proxies.get_mut(id as usize - 1) {
+            proxy.keepalived = None;
+            let vip = format!("{}/24", self.recipe.vip().ip());
+            output(self.host(id), Command::new("ip").args(["address", "del", &vip, "dev", "eth0"]));
+        } else {
+            let mut detach = Command::new(program());
+            let detached =
+                output(self.host(id), detach.args(["detach", "--config"]).arg(self.daemons.config_path(id)));
+            assert!(detached.status.success(), "{detached:?}");
+        }
+    }
+
+    pub(super) fn stop(&mut self, id: u32) {
+        self.daemons.member_mut(id).leave().unwrap();
+        until("the daemon has exited", || self.daemons.has_left(id));
+    }
+
+    /// Stops the daemons or HAProxy together, and starts each as soon as it has exited.
+    pub(super) fn restart(&mut self, ids: &[u32]) {
+        if self.recipe == Recipe::Proxies {
+            ids.iter().for_each(|id| self.kill(*id));
+            return ids.iter().for_each(|id| self.spawn(*id));
+        }
+        ids.iter().for_each(|id| self.daemons.member_mut(*id).leave().unwrap());
+        let mut stopping = ids.to_vec();
+        until("the daemons have exited", || {
+            for id in stopping.extract_if(.., |id| self.daemons.has_left(*id)).collect::<Vec<_>>() {
+                self.spawn(id);
+            }
+            stopping.is_empty()
+        });
+    }
+
+    pub(super) fn pause(&mut self, id: u32) {
+        match self.proxies.get(id as usize - 1) {
+            Some(proxy) => proxy.signal(libc::SIGSTOP),
+            None => self.daemons.member_mut(id).pause().unwrap(),
+        }
+    }
+
+    pub(super) fn resume(&mut self, id: u32) {
+        match self.proxies.get(id as usize - 1) {
+            Some(proxy) => proxy.signal(libc::SIGCONT),
+            None => self.daemons.member_mut(id).resume().unwrap(),
+        }
+    }
+}
+
+/// Builds the network, with a distribution's defaults on the members. Without a second NIC, the backend is on their LAN.
+fn network(recipe: Recipe) -> Network {
+    let mut network = Network::build(recipe.members());
+    let forwards = if forwarder() == ForwarderKind::Xdp { "1" } else { "0" };
+    for member in &network.members {
+        member.sysctl(&[("net/ipv4/ip_forward", forwards), ("net/ipv4/conf/all/rp_filter", "2")]).unwrap();
+    }
+    // A redirect would tie a host on the members' LAN to one member.
+    let redirects =
+        ["net/ipv4/conf/all/send_redirects", "net/ipv4/conf/eth0/send_redirects"].map(|name| (name, "0"));
+    network.router.sysctl(&redirects).unwrap();
+    network.router.sysctl(&[("net/ipv4/fib_multipath_hash_policy", "1")]).unwrap();
+    if recipe != Recipe::TwoNics {
+        network.plug_near_backend_into_front();
+        network.members.iter().for_each(|member| drop(ip(member, "link set eth1 down")));
+    }
+    if recipe == Recipe::Direct {
+        network
+            .near
+            .sysctl(&[("net/ipv4/conf/all/arp_ignore", "1"), ("net/ipv4/conf/all/arp_announce", "2")])
+            .unwrap();
+        ip(&network.near, &format!("address add {}/32 dev lo", recipe.vip().ip()));
+    }
+    network
+}

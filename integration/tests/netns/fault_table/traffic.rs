@@ -1,0 +1,282 @@
+//! The clients of every kind, and their server.
+//!
+//! The server greets a connection with its ID. It then echoes the client's bytes, or after [`LISTEN`] sends bytes by itself.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read as _, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, JoinHandle, sleep};
+use std::time::{Duration, Instant};
+
+use phalanx::lab::netns::Netns;
+use phalanx_integration::SOON;
+
+use super::recipes::Site;
+
+pub(super) const PORT: u16 = 7000;
+pub(super) const POOL_INTERVAL: Duration = Duration::from_secs(4);
+const INTERVAL: Duration = Duration::from_millis(50);
+
+/// A connection that makes no progress for this long is broken. TCP's retransmissions are far apart after a long fault.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+const LISTEN: u8 = 1;
+
+/// Serves until it is dropped.
+pub(super) struct Server {
+    _alive: Arc<()>,
+}
+
+impl Server {
+    /// Also echoes datagrams at `udp`.
+    pub(super) fn start(netns: &Netns, id: u8, udp: Option<SocketAddr>) -> Self {
+        let (listener, alive) =
+            (netns.listen((Ipv4Addr::UNSPECIFIED, PORT).into(), 512).unwrap(), Arc::new(()));
+        let owner = Arc::downgrade(&alive);
+        thread::spawn(move || {
+            while owner.strong_count() > 0 {
+                match listener.accept() {
+                    Ok((stream, _)) => drop(thread::spawn(move || serve(&stream, id))),
+                    Err(_) => sleep(Duration::from_millis(10)),
+                }
+            }
+        });
+        if let Some(address) = udp {
+            let (socket, owner) =
+                (netns.enter(|| UdpSocket::bind(address)).unwrap().unwrap(), Arc::downgrade(&alive));
+            socket.set_read_timeout(Some(POOL_INTERVAL)).unwrap();
+            thread::spawn(move || {
+                while owner.strong_count() > 0 {
+                    let _ = socket.recv_from(&mut [0]).and_then(|(_, client)| socket.send_to(&[id], client));
+                }
+            });
+        }
+        Self { _alive: alive }
+    }
+}
+
+fn serve(mut stream: &TcpStream, id: u8) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    stream.set_read_timeout(Some(2 * TIMEOUT))?;
+    stream.write_all(&[id])?;
+    let mut byte = [0];
+    loop {
+        if byte == [LISTEN] {
+            sleep(INTERVAL);
+        } else {
+            stream.read_exact(&mut byte)?;
+        }
+        stream.write_all(&byte)?;
+    }
+}
+
+/// Opens a connection from the calling thread's namespace, and returns it with its server's ID.
+fn connect(vip: SocketAddr, timeout: Duration) -> io::Result<(TcpStream, u8)> {
+    let (mut stream, mut id) = (TcpStream::connect_timeout(&vip, timeout)?, [0]);
+    stream.set_read_timeout(Some(timeout))?;
+    stream.read_exact(&mut id)?;
+    Ok((stream, id[0]))
+}
+
+pub(super) fn is_served(site: &Site) -> bool {
+    is_served_from(&site.network.client, site.recipe.vip())
+}
+
+/// Opens enough connections that every member owns some.
+pub(super) fn is_served_from(client: &Netns, vip: SocketAddr) -> bool {
+    client.enter(|| (0..12).all(|_| connect(vip, Duration::from_millis(900)).is_ok())).unwrap()
+}
+
+/// Connections that are used only on demand.
+pub(super) struct Idle(Vec<TcpStream>);
+
+impl Idle {
+    pub(super) fn open(client: &Netns, vip: SocketAddr, count: usize) -> Self {
+        Self(client.enter(|| (0..count).map(|_| connect(vip, SOON).unwrap().0).collect()).unwrap())
+    }
+
+    pub(super) fn assert_alive(&self) {
+        for mut stream in &self.0 {
+            stream.write_all(&[0]).and_then(|()| stream.read_exact(&mut [0])).expect("an echo");
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Kind {
+    Busy,
+    Pool,
+    Listener,
+    /// A connection that only reads the greeting. It never counts as broken, because it may not have opened.
+    Short,
+    /// A busy connection of a program on a member.
+    OnMember,
+    Udp,
+}
+
+/// What one client has seen.
+struct Seen {
+    kind: Kind,
+    server: Option<u8>,
+    /// The beginning and length of each wait.
+    waits: Vec<(Instant, Duration)>,
+    error: Option<io::Error>,
+}
+
+/// The running clients.
+pub(super) struct Traffic {
+    stop: Arc<AtomicBool>,
+    clients: Vec<JoinHandle<Vec<Seen>>>,
+}
+
+impl Traffic {
+    /// One client runs on member `host`.
+    pub(super) fn start(site: &Site, host: u32) -> Self {
+        let mut traffic = Self { stop: Arc::default(), clients: Vec::new() };
+        let (client, vip) = (&site.network.client, site.recipe.vip());
+        let udp = if site.recipe.has_udp() { 6 } else { 0 };
+        let kinds = [
+            (Kind::Busy, 6),
+            (Kind::Pool, 24),
+            (Kind::Listener, 6),
+            (Kind::Short, 1),
+            (Kind::OnMember, 2),
+            (Kind::Udp, udp),
+        ];
+        for (kind, count) in kinds {
+            for number in 0..count {
+                let netns =
+                    if kind == Kind::OnMember { site.host(host) } else { client }.try_clone().unwrap();
+                let stop = Arc::clone(&traffic.stop);
+                traffic.clients.push(thread::spawn(move || {
+                    netns.enter_permanently().unwrap();
+                    run(kind, vip, POOL_INTERVAL * number / count, &|| !stop.load(Ordering::Relaxed))
+                }));
+            }
+        }
+        traffic
+    }
+
+    /// Lets every connection make progress once more.
+    pub(super) fn finish(mut self) -> Outcome {
+        self.stop.store(true, Ordering::Relaxed);
+        Outcome(self.clients.drain(..).flat_map(|client| client.join().unwrap()).collect())
+    }
+}
+
+impl Drop for Traffic {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Runs one client. A connection of the pool first waits for `phase`.
+fn run(kind: Kind, vip: SocketAddr, phase: Duration, goes_on: &dyn Fn() -> bool) -> Vec<Seen> {
+    let mut seen = Seen { kind, server: None, waits: Vec::new(), error: None };
+    seen.error = match kind {
+        Kind::Short => return open_short_connections(vip, goes_on),
+        Kind::Udp => exchange_datagrams(&mut seen, vip, goes_on),
+        _ => use_connection(&mut seen, vip, phase, goes_on),
+    }
+    .err();
+    vec![seen]
+}
+
+fn use_connection(
+    seen: &mut Seen,
+    vip: SocketAddr,
+    phase: Duration,
+    goes_on: &dyn Fn() -> bool,
+) -> io::Result<()> {
+    let (mut stream, server) = connect(vip, TIMEOUT)?;
+    seen.server = Some(server);
+    match seen.kind {
+        Kind::Listener => stream.write_all(&[LISTEN])?,
+        Kind::Pool => sleep(phase),
+        _ => {}
+    }
+    loop {
+        let (is_last, began) = (!goes_on(), Instant::now());
+        if seen.kind != Kind::Listener {
+            stream.write_all(&[0])?;
+        }
+        if stream.read(&mut [0; 1024])? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        seen.waits.push((began, began.elapsed()));
+        match seen.kind {
+            _ if is_last => return Ok(()),
+            Kind::Pool => sleep(POOL_INTERVAL),
+            Kind::Listener => {}
+            _ => sleep(INTERVAL),
+        }
+    }
+}
+
+fn open_short_connections(vip: SocketAddr, goes_on: &dyn Fn() -> bool) -> Vec<Seen> {
+    let mut attempts = Vec::new();
+    while goes_on() {
+        attempts.push(thread::spawn(move || {
+            let began = Instant::now();
+            let result = connect(vip, 3 * POOL_INTERVAL);
+            let server = result.as_ref().ok().map(|(_, server)| *server);
+            Seen { kind: Kind::Short, server, waits: vec![(began, began.elapsed())], error: result.err() }
+        }));
+        sleep(2 * INTERVAL);
+    }
+    attempts.into_iter().map(|attempt| attempt.join().unwrap()).collect()
+}
+
+fn exchange_datagrams(seen: &mut Seen, vip: SocketAddr, goes_on: &dyn Fn() -> bool) -> io::Result<()> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+    socket.connect(vip)?;
+    socket.set_read_timeout(Some(INTERVAL))?;
+    let mut answered = Instant::now();
+    while goes_on() {
+        if socket.send(&[0]).and_then(|_| socket.recv(&mut [0])).is_ok() {
+            sleep(INTERVAL);
+            answered = Instant::now();
+        }
+        seen.waits.push((answered, answered.elapsed()));
+    }
+    Ok(())
+}
+
+/// What all clients have seen.
+pub(super) struct Outcome(Vec<Seen>);
+
+impl Outcome {
+    /// The clients of the servers other than `gone`.
+    fn clients(&self, gone: Option<u32>) -> impl Iterator<Item = &Seen> {
+        self.0.iter().filter(move |seen| gone.is_none() || seen.server.map(u32::from) != gone)
+    }
+
+    /// Describes the broken connections, by kind and error.
+    pub(super) fn broken(&self, gone: Option<u32>, may_break: impl Fn(Kind) -> bool) -> Vec<String> {
+        let mut counts = BTreeMap::<_, usize>::new();
+        for seen in self.clients(gone).filter(|seen| seen.kind != Kind::Short && !may_break(seen.kind)) {
+            if let Some(error) = &seen.error {
+                *counts.entry((seen.kind, error.kind())).or_default() += 1;
+            }
+        }
+        counts.into_iter().map(|((kind, error), count)| format!("{count} {kind:?} broke: {error}")).collect()
+    }
+
+    /// Describes the longest stall of each kind that began before the repair and after it, in seconds. Also counts the short
+    /// connections that failed.
+    pub(super) fn stalls(&self, gone: Option<u32>, repaired: Instant) -> String {
+        let mut longest = BTreeMap::<_, [f64; 2]>::new();
+        for seen in self.clients(gone).filter(|seen| seen.error.is_none()) {
+            for (began, length) in &seen.waits {
+                let stall = &mut longest.entry(seen.kind).or_default()[usize::from(*began > repaired)];
+                *stall = stall.max(length.as_secs_f64());
+            }
+        }
+        let failed = self.0.iter().filter(|seen| seen.kind == Kind::Short && seen.error.is_some()).count();
+        let stalls =
+            longest.iter().map(|(kind, [fault, repair])| format!("{kind:?} {fault:.1}/{repair:.1}, "));
+        format!("{}{failed} not opened", stalls.collect::<String>())
+    }
+}

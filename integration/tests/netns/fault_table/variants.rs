@@ -1,0 +1,151 @@
+//! Variants of the table's faults on the README's pair, which need further steps or checks.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, sleep};
+use std::time::{Duration, Instant};
+
+use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::{SOON, forwarder, ip, until, within};
+
+use super::faults::attach_accepting_program;
+use super::recipes::{Recipe, Site};
+use super::traffic::{self, Idle, is_served};
+use crate::nat::network::Family;
+
+const PERIOD: Duration = Duration::from_millis(300);
+
+/// The backend is on the members' LAN, so it can be a client too.
+#[test]
+fn default_route_that_all_members_lack_withdraws_no_vip() {
+    let site = Site::start(Recipe::Pair);
+    // The last replies to the client behind the router are still on their way.
+    sleep(Duration::from_secs(1));
+    for id in [1, 2] {
+        ip(site.host(id), "route del default");
+    }
+    let assert_lan_is_served = |problems: &[&str]| {
+        let until = Instant::now() + Duration::from_secs(4);
+        while Instant::now() < until {
+            assert!(traffic::is_served_from(&site.network.near, site.recipe.vip()));
+            assert!([1, 2].iter().all(|id| site.daemons.ask(*id, "/healthz")["ready"] == true));
+            assert_eq!(Vec::from_iter(site.problems()), problems);
+            sleep(PERIOD);
+        }
+    };
+    assert_lan_is_served(&[]);
+    within(SOON, PERIOD, "a client behind the router is reported", || {
+        !is_served(&site) && site.problems().contains("clients_unreachable")
+    });
+    assert_lan_is_served(&["clients_unreachable"]);
+}
+
+#[test]
+fn member_yields_to_a_tc_program_that_returns_to_the_front() {
+    assert_eq!(forwarder(), ForwarderKind::Tc);
+    let site = Site::start(Recipe::Pair);
+    let (holder, is_done) = (site.holder(), AtomicBool::new(false));
+    let host = site.host(holder);
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            let (deadline, mut _link) = (Instant::now() + 2 * SOON, None);
+            while !is_done.load(Ordering::Relaxed) && Instant::now() < deadline {
+                _link = Some(attach_accepting_program(host));
+                sleep(Duration::from_millis(20));
+            }
+        });
+        within(SOON, PERIOD, "the other member takes over", || {
+            let problems = site.daemons.ask(holder, "/v1/problems").to_string();
+            problems.contains("the tcx program agent") && problems.contains("has taken over")
+        });
+        within(SOON, PERIOD, "clients are served", || is_served(&site));
+        assert!((0..5).all(|_| is_served(&site)));
+        is_done.store(true, Ordering::Relaxed);
+    });
+    within(2 * SOON, PERIOD, "the member is ready again", || {
+        site.daemons.ask(holder, "/healthz")["ready"] == true
+    });
+}
+
+#[test]
+fn restart_of_the_only_member_keeps_its_connections_or_counts_them() {
+    let mut site = Site::start(Recipe::Pair);
+    site.stop(2);
+    site.until_settled();
+    let connections = Idle::open(&site.network.client, site.recipe.vip(), 8);
+    site.restart(&[1]);
+    site.until_settled();
+    if forwarder().is_in_kernel() {
+        connections.assert_alive();
+    } else {
+        let log = site.daemons.log(1);
+        assert!(log.contains("nothing is pinned; they break") && log.contains("connections=8"), "{log}");
+    }
+}
+
+#[test]
+fn member_whose_lan_address_comes_late_exits_and_restarts_with_it() {
+    let mut site = Site::start(Recipe::Pair);
+    site.stop(2);
+    let address = format!("{}/24 dev eth0", Family::V4.member(2));
+    ip(site.host(2), &format!("address del {address}"));
+    ip(site.host(2), "link set eth1 up");
+    ip(site.host(2), &format!("route replace default via {}", Family::V4.address(2, 2)));
+    site.spawn(2);
+    until("it runs at its other address", || site.daemons.log(2).contains("address=10.0.2.12"));
+
+    ip(site.host(2), &format!("address add {address}"));
+    ip(site.host(2), &format!("route replace default via {}", Family::V4.router()));
+    let mut exit = None;
+    until("it exits", || {
+        exit = site.daemons.member_mut(2).poll_exit().unwrap();
+        exit.is_some()
+    });
+    assert!(exit.as_ref().is_some_and(|exit| exit.contains("exit status 1")), "{exit:?}");
+    site.spawn(2);
+    site.until_settled();
+}
+
+#[test]
+fn programs_on_the_members_keep_a_vip_when_a_floating_ip_is_added_and_removed() {
+    let site = Site::start(Recipe::Pair);
+    let _servers = [1, 2].map(|id| traffic::Server::start(site.host(id), id as u8, None));
+    let (file, floating) = (site.daemons.directory.path().join("floating.toml"), Family::V4.address(1, 103));
+    let port = traffic::PORT;
+    let service = format!(
+        "[[service]]\nname = \"front\"\naddress = \"{floating}\"\nport = {port}\nbackends = \"members\"\nhealth = {{ kind = \"tcp\" }}\n"
+    );
+    std::fs::write(&file, service).unwrap();
+    site.daemons.run_ok(1, &["apply", file.to_str().unwrap()]);
+    within(SOON, PERIOD, "the floating IP works", || {
+        traffic::is_served_from(&site.network.client, (floating, port).into())
+    });
+    let assert_members_are_served = || {
+        sleep(Duration::from_secs(1));
+        assert!([1, 2].iter().all(|id| traffic::is_served_from(site.host(*id), site.recipe.vip())));
+    };
+    assert_members_are_served();
+    site.daemons.run_ok(1, &["service", "remove", "front", "--force"]);
+    assert_members_are_served();
+}
+
+#[test]
+fn member_that_rejects_one_client_by_a_route_does_not_yield() {
+    let site = Site::start(Recipe::Pair);
+    let is_rejected = || site.daemons.metric(2, "phalanx_drops_total", "no_route") > 0.0;
+    ip(site.host(2), &format!("route add blackhole {}", Family::V4.client()));
+    within(SOON, PERIOD, "a reply is dropped", || !is_served(&site) && is_rejected());
+    sleep(Duration::from_secs(2));
+    assert_eq!(site.problems(), [].into());
+}
+
+#[test]
+fn replies_to_programs_on_the_members_pass_no_daemon_with_tc() {
+    assert_eq!(forwarder(), ForwarderKind::Tc);
+    let mut site = Site::start(Recipe::Pair);
+    let connections = Idle::open(site.host(3 - site.holder()), site.recipe.vip(), 24);
+    connections.assert_alive();
+    for id in [1, 2] {
+        site.pause(id);
+    }
+    connections.assert_alive();
+}

@@ -36,3 +36,11 @@ pub fn received_packets(netns: &Netns, interface: &str) -> u64 {
 pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
+
+/// Runs an nftables script in the namespace, and returns its output.
+///
+/// # Panics
+/// If `nft` fails.
+pub fn nft(netns: &Netns, script: &str) -> String {
+    stdout_of(netns, Command::new("nft").arg(script))
+}

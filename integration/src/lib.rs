@@ -29,7 +29,7 @@ use phalanx::lab::{Action, Event, Lab, LabOptions, Report};
 use phalanx_forwarder::ForwarderKind;
 
 pub use self::bulk_transfer::transfer_both_ways;
-pub use self::command::{ip, output, received_packets, stdout_of, text};
+pub use self::command::{ip, nft, output, received_packets, stdout_of, text};
 pub use self::fixture::{
     Connection, Daemons, FLOWS, MANY, Site, SiteBuilder, SiteDirectory, answers, backend_line, backends,
     directory, hosts, udp_answers,

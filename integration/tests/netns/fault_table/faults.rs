@@ -1,10 +1,8 @@
 //! The faults, their repairs, and the problems that they may cause.
 
-use std::process::Command;
-
 use phalanx::lab::netns::Netns;
 use phalanx_config::{GOSSIP_PORT, HANDOFF_PORT, TRANSFER_PORT};
-use phalanx_integration::{forwarder, ip, stdout_of};
+use phalanx_integration::{forwarder, ip, nft};
 use phalanx_netlink::{BpfInstruction, LoadedProgram, Tcx, TcxLink};
 
 use super::Target;
@@ -182,8 +180,8 @@ impl Fault {
             Self::LostRoute => {
                 _ = ip(site.host(id), &format!("route add default via {}", Family::V4.router()))
             }
-            Self::GossipBlocked | Self::TransferBlocked => nft(site.host(id), "delete table inet fault"),
-            Self::HandOffsBlocked => nft(&site.network.switch, "delete table netdev fault"),
+            Self::GossipBlocked | Self::TransferBlocked => _ = nft(site.host(id), "delete table inet fault"),
+            Self::HandOffsBlocked => _ = nft(&site.network.switch, "delete table netdev fault"),
             Self::ForeignProgram => drop(injected),
         }
     }
@@ -203,10 +201,6 @@ fn block(host: &Netns, selector: &str) {
         host,
         &format!("table inet fault {{ chain c {{ type filter hook input priority 0; {selector} drop; }}; }}"),
     );
-}
-
-fn nft(netns: &Netns, script: &str) {
-    stdout_of(netns, Command::new("nft").arg(script));
 }
 
 pub(super) fn attach_accepting_program(host: &Netns) -> TcxLink {

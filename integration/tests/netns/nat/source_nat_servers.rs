@@ -2,12 +2,10 @@
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use phalanx::lab::netns::Netns;
-use phalanx_integration::{SOON, stdout_of, until};
+use phalanx_integration::{SOON, nft, until};
 use phalanx_netlink::switch_offloads_off;
 use socket2::SockRef;
 
@@ -33,10 +31,6 @@ fn services(port: u16, lines: &str, backends: impl Fn(Family) -> Vec<SocketAddr>
         )
     };
     FAMILIES.map(service).concat()
-}
-
-fn nft(netns: &Netns, script: &str) {
-    stdout_of(netns, Command::new("nft").arg(script));
 }
 
 /// The sum of a metric over both members.

@@ -1,7 +1,7 @@
 //! Tells whether a tc program in front of the forwarder's takes its packets.
 //!
-//! The program consumes every echo that a peer sends without padding. One that reaches the daemon's UDP socket has passed
-//! it by.
+//! The forwarder's program answers every unpadded hand-off echo itself. If such an echo reaches the daemon's UDP socket,
+//! that program did not run.
 
 use std::time::{Duration, Instant};
 

@@ -66,7 +66,7 @@ impl Attachments {
     ) -> Result<(), StartError> {
         let Ok(interface) = self.netlink.link_by_index(attachment.index) else { return Ok(()) };
         let stand_in = self.filters.stand_in();
-        // Without it, the host gets the packets of a few milliseconds.
+        // If this fails, VIP traffic reaches the host's network stack for a few milliseconds.
         let _ = stand_in.attach(&mut self.netlink, interface.index, &programs.entry(Hook::Tc)?);
         self.detach_one(attachment);
         let attached = self.attach(programs, &interface, None);

@@ -1,6 +1,6 @@
 //! Finds the VIPs whose clients this member's replies do not reach.
 //!
-//! A member does not know where the clients are, so a missing default route alone is no fault. A reply that had no route is.
+//! All clients may be on the LAN, so a missing default route counts as a fault only once the member has dropped a reply for it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -32,7 +32,7 @@ pub(super) struct UnroutedClients(BTreeMap<IpAddr, (IpAddr, Instant)>);
 impl UnroutedClients {
     /// Notes the `replies` that had no route, and forgets the clients that have one again.
     ///
-    /// A member that `has_yielded` sends no replies, so it keeps its clients until then, or until no peer reaches them.
+    /// A demoted member (`has_yielded`) sends no replies, so its entries do not expire.
     pub(super) fn update(
         &mut self,
         now: Instant,

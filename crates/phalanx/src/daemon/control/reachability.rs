@@ -206,7 +206,7 @@ impl Reachability {
     }
 
     /// Reports the demotion, whose state was `before` at the last call.
-    pub(super) fn report(&mut self, before: DemotionState, services: &[ServiceSpec], health: &HealthTable) {
+    pub(super) fn report(&self, before: DemotionState, services: &[ServiceSpec], health: &HealthTable) {
         let demotion = self.demotion.state();
         match (before, demotion) {
             (DemotionState::Serving, DemotionState::Demoted { better, .. }) => {

@@ -35,6 +35,7 @@ mod handover;
 mod interval_timer;
 mod lasting_guesses;
 mod load_scan;
+mod lost_holders;
 mod nat_retention;
 mod pick_lists;
 mod pinned_slots;

@@ -40,7 +40,7 @@ use crate::{lock, pick_lists, port_ranges, slot_preparation};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Names {
     by_number: Vec<BackendId>,
-    by_name: HashMap<BackendId, u32>,
+    by_name: foldhash::HashMap<BackendId, u32>,
 }
 
 impl Names {

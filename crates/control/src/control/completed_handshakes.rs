@@ -1,7 +1,6 @@
 //! Counts the TCP handshakes that complete at this member, and those that a backend with source NAT refuses. The forwarder
 //! reports each one anyway, so the packet path needs no counter.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use phalanx_flow::key::TCP;
@@ -10,7 +9,7 @@ use phalanx_forwarder::ServiceKey;
 
 use crate::Planner;
 
-type Counts = HashMap<(ServiceKey, BackendId), u64>;
+type Counts = foldhash::HashMap<(ServiceKey, BackendId), u64>;
 
 /// The completed handshakes by service and backend. Clones share the counts.
 #[derive(Clone, Debug, Default)]

@@ -5,16 +5,13 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use phalanx_flow::member::Liveness;
-use phalanx_flow::{
-    BackendId, FlowEvent, FlowFlags, FlowState, MemberId, Method, RankedBackend, Record, Upserted,
-};
-use phalanx_forwarder::{Counted, Forwarder, MAX_PICKS, RowSet, ServiceKey};
+use phalanx_flow::{BackendId, FlowEvent, MemberId, RankedBackend, Record};
+use phalanx_forwarder::{Counted, Forwarder, MAX_PICKS, ServiceKey};
 use phalanx_membership::View;
-use phalanx_replication::{Flows as _, Ranking};
+use phalanx_replication::Ranking;
 
 use super::completed_handshakes::completes_handshake;
 use super::scans::{Action, Context};
-use super::source_nat::server_probes::{CLOSED_UNSEEN_WITHIN, TIME_WAIT, age};
 use super::stalled_handshakes::{DECIDED_WITHIN, Handshakes};
 use super::{Control, Event};
 use crate::least_connections::{Credit, first_backend, next_picks, sum_of_weights};
@@ -288,62 +285,6 @@ impl Control {
             self.scans.load.hurry();
         }
     }
-
-    /// Asks the servers about the newest connections with source NAT that this member shares with a lost holder. That
-    /// holder may have seen them close without replicating that, and they would count as active until their idle timeout.
-    pub(super) fn probe_newest_connections(
-        &mut self,
-        now: Instant,
-        old: &dyn Ranking,
-        is_lost: impl Fn(MemberId) -> bool,
-    ) {
-        if !self.planner.has_sources() || !self.planner.follows_servers {
-            return;
-        }
-        let timestamp = self.forwarder.timestamp();
-        self.forwarder.visit(&RowSet::All, &mut |record| {
-            if record.is_active()
-                && record.backend.uses(Method::Snat)
-                && age(record, timestamp) < CLOSED_UNSEEN_WITHIN
-                && holders(old, record).into_iter().flatten().any(&is_lost)
-            {
-                self.source_nat.probes.ask_once(now + TIME_WAIT, record);
-            }
-        });
-    }
-
-    /// Establishes the half-open records that this member shares with a lost holder. That holder may have seen
-    /// the handshake complete, and the client may now be silent for longer than a half-open record lasts.
-    pub(super) fn establish_carried_records(
-        &mut self,
-        now: Instant,
-        old: &dyn Ranking,
-        is_lost: impl Fn(MemberId) -> bool,
-    ) {
-        if !self.planner.has_sources() && self.planner.services_with_picks().next().is_none() {
-            return;
-        }
-        let is_carried = |record: &Record| {
-            if record.backend.uses(Method::Snat) {
-                return record.handshake().is_answered();
-            }
-            self.planner.has_picks(&record.key)
-                || self.planner.service_of(&record.key).is_some_and(|service| service.source.is_some())
-        };
-        let mut records = self.forwarder.half_open();
-        records
-            .retain(|record| is_carried(record) && holders(old, record).into_iter().flatten().any(&is_lost));
-        // The newest are the likeliest to be real connections.
-        records.sort_unstable_by_key(|record| (record.idle_ms, record.key));
-        for record in records.into_iter().take(super::lasting_guesses::GUESSES_PER_SECOND as usize) {
-            let flags = record.flags.with(FlowFlags::LOCAL, false);
-            let established =
-                Record { state: FlowState::Established, update: record.update + 1, flags, ..record };
-            if self.with_flows(now).1.upsert(&[established]) == [Upserted::Applied] {
-                self.replay(now, established);
-            }
-        }
-    }
 }
 
 /// Returns the owner of the record's row in `table`.
@@ -351,6 +292,7 @@ pub(super) fn owner(table: &dyn Ranking, record: &Record) -> Option<MemberId> {
     holders(table, record)[0]
 }
 
-fn holders(table: &dyn Ranking, record: &Record) -> [Option<MemberId>; 3] {
+/// Returns the owner and the backups of the record's row in `table`.
+pub(super) fn holders(table: &dyn Ranking, record: &Record) -> [Option<MemberId>; 3] {
     table.holders(table.row_of(&record.key, record.created_at))
 }

@@ -51,7 +51,7 @@ pub(in crate::control) struct ServerProbes {
     /// By the time of the next probe.
     queue: BTreeMap<(Instant, Connection), Cause>,
     /// The connections in `queue`, each with that time.
-    waiting: HashMap<Connection, Instant>,
+    waiting: HashMap<Connection, Instant, foldhash::quality::RandomState>,
     limit: RateLimit<PER_SECOND>,
     pub(in crate::control) counters: ServerProbeCounters,
 }
@@ -167,4 +167,30 @@ fn open_record(context: &Context<'_>, (key, created_at): Connection) -> Option<R
     context.forwarder.get(&key).filter(|record| {
         record.created_at == created_at && matches!(record.state, FlowState::Established | FlowState::Closing)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx_flow::{BackendId, FlowFlags};
+
+    use super::*;
+
+    #[test]
+    fn only_a_distant_single_probe_gives_way_to_an_earlier_one() {
+        let now = Instant::now();
+        let backend = BackendId::new([10, 0, 1, 1].into(), Method::Snat, 80);
+        let (state, flags) = (FlowState::Established, FlowFlags::default());
+        let record =
+            Record { key: FlowKey::NONE, backend, created_at: 17, update: 2, state, flags, idle_ms: 0 };
+        for (cause, wait, gives_way) in [
+            (Cause::Silence, TIME_WAIT, true),
+            (Cause::Silence, MIN_AGE, false),
+            (Cause::Reset(PAUSES), TIME_WAIT, false),
+        ] {
+            let mut probes = ServerProbes::default();
+            probes.add(now + wait, &record, cause);
+            probes.ask_once(now, &record);
+            assert_eq!((probes.is_due(now), probes.queue.len()), (gives_way, 1), "{cause:?} after {wait:?}");
+        }
+    }
 }

@@ -30,3 +30,25 @@ fn no_correction_for_another_backend_or_a_non_holder() {
     assert_eq!(has_after(2, elsewhere), Some(FlowState::Established));
     assert_eq!(has_after(3, |older| older), Some(FlowState::Established));
 }
+
+#[test]
+fn backup_gets_no_correction_that_it_has_or_will_receive() {
+    for is_acknowledged in [false, true] {
+        let mut world = World::ranked_by(&[1, 2], TestRanking::explicit(&[[1, 2]]), |_| {});
+        world.open(1, 1);
+        world.exchange();
+        let older = world.record(2, 1).unwrap();
+        let before = world.node(1).replicator.counters().items_sent;
+        world.change(1, 1, FlowState::Closing);
+        if is_acknowledged {
+            world.exchange();
+        }
+        world.send(
+            2,
+            TransferPlan { holders: [(MemberId(1), vec![older])].into(), ..TransferPlan::default() },
+        );
+        world.exchange();
+        assert_eq!(world.record(2, 1).unwrap().state, FlowState::Closing);
+        assert_eq!(world.node(1).replicator.counters().items_sent - before, 1, "{is_acknowledged}");
+    }
+}

@@ -54,6 +54,8 @@ mod upgrade;
 const TICK: Duration = Duration::from_millis(10);
 /// The time limit for the cluster to form.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Members join one at a time, and share the CPUs, so each adds this to the limit.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time that members get to leave at the end of a run.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// File descriptors needed in addition to two per connection.
@@ -345,7 +347,8 @@ impl Lab {
                 return self.wait_until_advertised();
             }
             self.check_interrupt()?;
-            if start.elapsed() > START_TIMEOUT {
+            let limit = START_TIMEOUT + JOIN_TIMEOUT * count as u32;
+            if start.elapsed() > limit {
                 let late: Vec<String> = (0..count)
                     .filter(|index| !sees_all(*index))
                     .map(|index| {
@@ -358,7 +361,7 @@ impl Lab {
                         format!("member {} {state}{}", member.id, member.log_tail())
                     })
                     .collect();
-                bail!("the cluster did not form in {} s: {}", START_TIMEOUT.as_secs(), late.join("; "));
+                bail!("the cluster did not form in {} s: {}", limit.as_secs(), late.join("; "));
             }
             sleep(TICK);
         }

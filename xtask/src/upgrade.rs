@@ -99,7 +99,7 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
 /// Builds a release from the repository's history, unless an earlier run did.
 ///
 /// The releases share one target directory, and thus most of their dependencies. The tests need their behaviour and not their
-/// speed, so the build optimises little.
+/// speed, so they get today's dev profile, which optimises only the packet path.
 fn build(root: &Path, release: Release) -> Result<PathBuf> {
     let cache = std::path::absolute(target(root))?.join("upgrade");
     let directory = cache.join(release.commit());
@@ -118,14 +118,23 @@ fn build(root: &Path, release: Release) -> Result<PathBuf> {
     )
     .context("a shallow clone lacks the release; run `git fetch --unshallow`")?;
     execute(Command::new("tar").arg("-C").arg(&source).args(["--touch", "-xf"]).arg(&archive))?;
-    execute(cargo(&source, &["build", "--release", "--locked", "--bin", "phalanx"]).envs([
+    let manifest = source.join("Cargo.toml");
+    let (released, current) = (fs::read_to_string(&manifest)?, fs::read_to_string(root.join("Cargo.toml"))?);
+    fs::write(&manifest, [split_off_profiles(&released)?.0, split_off_profiles(&current)?.1].concat())?;
+    execute(cargo(&source, &["build", "--locked", "--bin", "phalanx"]).envs([
         ("CARGO_TARGET_DIR", cache.join("target").as_os_str()),
-        ("CARGO_PROFILE_RELEASE_OPT_LEVEL", "1".as_ref()),
-        ("CARGO_PROFILE_RELEASE_DEBUG", "false".as_ref()),
-        ("CARGO_PROFILE_RELEASE_LTO", "off".as_ref()),
+        ("CARGO_INCREMENTAL", "0".as_ref()),
+        // The released programs have neither check.
+        ("CARGO_PROFILE_DEV_DEBUG_ASSERTIONS", "false".as_ref()),
+        ("CARGO_PROFILE_DEV_OVERFLOW_CHECKS", "false".as_ref()),
     ]))?;
-    fs::copy(cache.join("target/release/phalanx"), source.join("phalanx"))?;
+    fs::copy(cache.join("target/debug/phalanx"), source.join("phalanx"))?;
     fs::rename(source.join("phalanx"), &program)?;
     fs::remove_dir_all(&source)?;
     Ok(program)
+}
+
+/// Splits a workspace's manifest before its profiles, which are its last sections.
+fn split_off_profiles(manifest: &str) -> Result<(&str, &str)> {
+    Ok(manifest.split_at(manifest.find("\n[profile.").context("the manifest has no profile")?))
 }

@@ -171,7 +171,11 @@ fn full_disk_is_reported_and_keeps_what_was_stored() {
     let filler = state_dir.join("filler");
     fs::write(&filler, vec![1; SmallDisk::BYTES]).expect_err("the disk is full");
 
-    assert_reports(&site.phalanx(1, &["apply", &document(&site, &[2])]), LAGGING, "member 1");
+    assert_reports(
+        &site.phalanx(1, &["apply", &document(&site, &[2])]),
+        LAGGING,
+        "(10.0.1.11) has the change in force, but not on disk",
+    );
     assert_eq!(site.backends_in_use(), [2].into(), "the change is in force");
     let (_, metrics) = site.get(1, "/metrics").expect("metrics");
     for name in ["state_directory_failing", "state_directory_volatile", "catalog_lagging_members"] {
@@ -180,7 +184,11 @@ fn full_disk_is_reported_and_keeps_what_was_stored() {
     site.restart_all();
     assert_eq!(site.backends_in_use(), [1].into(), "the member starts with what it had stored");
 
-    assert_reports(&site.phalanx(1, &["apply", &document(&site, &[2])]), LAGGING, "member 1");
+    assert_reports(
+        &site.phalanx(1, &["apply", &document(&site, &[2])]),
+        LAGGING,
+        "(10.0.1.11) has the change in force, but not on disk",
+    );
     fs::remove_file(filler).expect("remove");
     until("the member has stored the change", || {
         site.ask(1, "/v1/services")["catalog"]["lagging"] == json!([])

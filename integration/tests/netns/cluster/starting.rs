@@ -1,11 +1,12 @@
 //! A starting member stays out while its cluster runs without it, and starts alone if it does not.
 
+use std::process::Command;
 use std::time::Duration;
 
 use phalanx::lab::network::CLIENT_INTERFACE;
 use phalanx::lab::{Action, Lab, LabOptions, Mistake, Topology, metrics};
 use phalanx_integration::{
-    PrintLogsOnPanic, SOON, configuration, forwarder, ip, poll_until, site, start_members,
+    PrintLogsOnPanic, SOON, configuration, forwarder, ip, poll_until, program, site, start_members, stdout_of,
 };
 use tempfile::TempDir;
 
@@ -108,7 +109,14 @@ fn hellos_of_a_seed_keep_a_member_out() {
 #[test]
 fn member_starts_alone_although_a_kernel_answers_for_the_vip() {
     for ipv6 in [false, true] {
-        Pair::start(Topology::Arp, ipv6).assert_starts_alone(|lab| {
+        let pair = Pair::start(Topology::Arp, ipv6);
+        let file = pair.directory.path().join("member1.toml");
+        pair.assert_starts_alone(|lab| {
+            // A BPF program outlives its daemon, and would answer in the kernel's place.
+            stdout_of(
+                &lab.world().members[0].netns,
+                Command::new(program()).args(["detach", "--config"]).arg(file),
+            );
             let vip = lab.world().service();
             ip(&lab.world().members[0].netns, &format!("address add {vip} dev {CLIENT_INTERFACE} nodad"));
         });

@@ -230,6 +230,8 @@ fn exported_metrics_match_the_manual() {
         "phalanx_bgp_",
         "phalanx_bfd_",
         "phalanx_service_vip_held",
+        "phalanx_service_reply_",
+        "phalanx_site_round_trip_",
     ];
     let mut documented = documented();
     documented.retain(|name| !optional.iter().any(|prefix| name.starts_with(prefix)));

@@ -82,6 +82,9 @@ fn is_raised(site: &Site, alert: &str, labels: &str) -> bool {
 #[test]
 fn dashboard_has_data_and_faults_raise_their_alerts() {
     let (mut site, traffic) = start(|_| String::new());
+    // Only a service with NAT has counters of replies.
+    let add = "service add snat 203.0.113.98:80 --method snat --source 203.0.113.224/28 --backend";
+    site.run_ok(1, &add.split(' ').chain([&*site.backend_address(1)]).collect::<Vec<_>>());
     let _prometheus = start_prometheus(&site);
     until("Prometheus reaches all members", || query(&site, &format!("sum(up) == {COUNT}")).is_ok());
 

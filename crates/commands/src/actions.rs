@@ -70,6 +70,9 @@ pub struct Drain {
     /// Show the progress, and return when no connection is active in the whole cluster. After a deadline, that is once they are reset.
     #[arg(long)]
     wait: bool,
+    /// With --wait: give up after this time, with exit status 1. The drain stays, and resets no connection.
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, requires = "wait")]
+    timeout: Option<Duration>,
     /// Change nothing, and say which connections and VIPs would move or break.
     #[arg(long, conflicts_with = "wait")]
     dry_run: bool,
@@ -123,7 +126,7 @@ pub(crate) struct Bounds {
 
 /// Drains a backend, a member or a site on the whole cluster.
 pub(crate) async fn drain(
-    Drain { subject, site, deadline, wait, dry_run, bounds }: Drain,
+    Drain { subject, site, deadline, wait, timeout, dry_run, bounds }: Drain,
 ) -> anyhow::Result<ExitCode> {
     let Daemon { connection, json } = &bounds.daemon;
     let client = connection.for_action()?;
@@ -136,7 +139,17 @@ pub(crate) async fn drain(
     if !wait {
         return set(&client, "/v1/drain", &order, *json).await;
     }
-    set_and_wait(&client, "/v1/drain", &order, *json, drain_wait::after_order(&client, &order)).await
+    let limit = timeout.unwrap_or(Duration::MAX);
+    let end = async {
+        let Ok(end) = tokio::time::timeout(limit, drain_wait::after_order(&client, &order)).await else {
+            bail!(
+                "the drain has not finished after {}; it stays in force",
+                humantime::format_duration(limit)
+            );
+        };
+        end
+    };
+    set_and_wait(&client, "/v1/drain", &order, *json, end).await
 }
 
 /// Makes the daemon reload its configuration file.

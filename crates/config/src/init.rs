@@ -74,6 +74,9 @@ pub enum InitError {
         .0.display()
     )]
     Exists(PathBuf),
+    /// A further site's file would replace an existing one.
+    #[error("{} already exists, so nothing was written: name a file in a new directory with --config, and copy that directory to the new site", .0.display())]
+    ExistsForSite(PathBuf),
     /// The other site's files are unusable.
     #[error("cannot take the cluster's settings from {}: {}; nothing was written", .0.display(), .1)]
     Source(PathBuf, String),
@@ -85,15 +88,16 @@ pub enum InitError {
 impl NewCluster {
     /// Writes the configuration to `path`, and a new key beside it. It writes both files or neither.
     pub fn create(&self, path: &Path, host: &dyn Environment) -> Result<Created, InitError> {
+        let exists = if self.from.is_some() { InitError::ExistsForSite } else { InitError::Exists };
         let failed = |path: &Path, error: io::Error| match error.kind() {
-            io::ErrorKind::AlreadyExists => InitError::Exists(path.to_owned()),
+            io::ErrorKind::AlreadyExists => exists(path.to_owned()),
             _ => InitError::Io(path.to_owned(), error),
         };
         let existing = self
             .from
             .as_deref()
             .map(|from| {
-                ExistingCluster::read(from, self.site.as_deref())
+                ExistingCluster::read(from, self.site.as_deref(), &self.seeds)
                     .map_err(|why| InitError::Source(from.to_owned(), why))
             })
             .transpose()?;
@@ -109,7 +113,7 @@ impl NewCluster {
         })?;
         let is_placeholder = file::read(path).is_ok_and(|text| text == PLACEHOLDER);
         if path.symlink_metadata().is_ok() && !is_placeholder {
-            return Err(InitError::Exists(path.to_owned()));
+            return Err(exists(path.to_owned()));
         }
         let (key_file, directory) = (config.cluster.key_file, file::beside(path, Path::new("")));
         fs::create_dir_all(&directory).map_err(|error| InitError::Io(directory, error))?;

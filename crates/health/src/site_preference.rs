@@ -25,6 +25,14 @@ impl HealthTable {
             .collect()
     }
 
+    /// Returns true if new flows that enter at `site` also go to other sites' backends, although the site prefers its own.
+    pub fn uses_remote_backends(&self, service: &ServiceSpec, site: &str) -> bool {
+        let mut usable = self.usable(service);
+        prefer_local(site, service, usable.fallback.spares, &mut usable.weights);
+        let is_remote = |backend: &BackendSpec| !backend.site.is_empty() && backend.site != site;
+        service.backends.iter().zip(usable.weights).any(|(backend, weight)| weight > 0 && is_remote(backend))
+    }
+
     /// Returns the weights of a new service while the checks of its backends at `site` are undecided. It begins as if it had
     /// no others, or its first connections would stay on a remote backend that happens to be checked first.
     fn first_weights(&self, service: &ServiceSpec, site: &str) -> Option<Vec<u32>> {

@@ -22,7 +22,7 @@ const LEGACY_RULE: Rule = Rule { family: Family::V4, mark: 0x5058_0001, table: 0
 #[derive(Debug, thiserror::Error)]
 enum DetachError {
     /// The daemon is running and still uses its pinned programs.
-    #[error("{0}: the daemon is still running: stop it with SIGTERM, which also detaches it")]
+    #[error("{0}: the daemon is still running: stop it, and then run this command again")]
     DaemonRunning(String),
     /// The daemon is running and has pinned nothing. Version 0.1 exits with status 0 here, and so does this one.
     #[error("{0}: the daemon is still running, so nothing was changed")]

@@ -63,6 +63,25 @@ fn example_with_a_new_key_is_valid() {
 }
 
 #[test]
+fn init_of_a_further_site_names_the_flag_to_correct() {
+    let directory = Directory::new("init-site");
+    let [first, second] = ["a/phalanx.toml", "b/phalanx.toml"].map(|name| directory.0.join(name));
+    let init = |flags: &[&str]| {
+        phalanx(&[&["init", "--interfaces", "lo", "--remote-seeds", "127.0.0.9"], flags].concat())
+    };
+    let output = init(&["--site", "a", "--seeds", "7@127.0.0.1", "--config", show(&first)]);
+    assert!(output.status.success(), "{output:?}");
+    for (seed, file, status, words) in [
+        ("7@127.0.0.1", &second, 2, "--remote-seeds"),
+        ("8@127.0.0.1", &first, 2, "--config"),
+        ("8@127.0.0.1", &second, 0, ""),
+    ] {
+        let output = init(&["--site", "b", "--seeds", seed, "--from", show(&first), "--config", show(file)]);
+        assert!(output.status.code() == Some(status) && text(&output.stderr).contains(words), "{output:?}");
+    }
+}
+
+#[test]
 fn init_writes_valid_private_files_and_overwrites_nothing() {
     use std::os::unix::fs::PermissionsExt as _;
 

@@ -15,7 +15,7 @@ pub(super) struct ExistingCluster {
 }
 
 impl ExistingCluster {
-    pub(super) fn read(path: &Path, new_site: Option<&str>) -> Result<Self, String> {
+    pub(super) fn read(path: &Path, new_site: Option<&str>, new_seeds: &[String]) -> Result<Self, String> {
         let text = file::read(path).map_err(|error| error.message)?;
         // The whole error would quote a line, which may have the hash seed.
         let mut document: Table =
@@ -31,6 +31,13 @@ impl ExistingCluster {
             return Err(
                 "it has the same member.site, and the members of one site share their file".to_owned()
             );
+        }
+        let seeds = document.get("member").and_then(|member| member.get("seeds")?.as_array());
+        let mut seeds = seeds.into_iter().flatten().filter_map(Value::as_str);
+        if let Some(seed) = seeds.find(|seed| new_seeds.iter().any(|new| new == seed)) {
+            return Err(format!(
+                "{seed} is a member of that site, so list it in --remote-seeds, and not in --seeds"
+            ));
         }
         let read = |written: Value| {
             let path = file::beside(path, Path::new(written.as_str().unwrap_or_default()));

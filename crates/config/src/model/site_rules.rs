@@ -132,7 +132,8 @@ impl SiteRules<'_> {
         let has_several_sites = service.sites.len() != 1 && (known.is_none() || serving.len() > 1);
         let mut warnings = Vec::new();
         if of_backends.contains("") {
-            if has_several_sites {
+            // A site without a backend of its own uses all of them.
+            if has_several_sites || of_backends.len() > 1 {
                 warnings
                     .push("a backend has no site, so connections may cross the WAN: set its site".to_owned());
             }

@@ -64,7 +64,7 @@ impl ServiceSpec {
 
     /// Returns true if several sites have the service, and each can use only its own backends. An `l2` backend must be on the
     /// members' LAN, and a `nat` backend replies through its own site's gateway.
-    pub(crate) fn keeps_backends_to_their_site(&self) -> bool {
+    pub fn keeps_backends_to_their_site(&self) -> bool {
         self.sites.len() != 1 && matches!(self.method, Method::L2 | Method::Nat)
     }
 

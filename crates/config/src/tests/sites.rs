@@ -95,6 +95,11 @@ fn warnings_name_what_would_cross_the_wan() {
         (LOCAL, &misspelt, "no known member is at site bb"),
         (LOCAL, "backend = [{ address = '10.1.0.21' }]", "a backend has no site"),
         (LOCAL, "sites = ['a']\nbackend = [{ address = '10.1.0.21' }]", ""),
+        (
+            LOCAL,
+            "sites = ['a']\nbackend = [{ address = '10.1.0.21' }, { address = '10.2.0.21', site = 'b' }]",
+            "a backend has no site",
+        ),
         (LOCAL, &spare, "one site may use a spare"),
         (LOCAL, &format!("sites = ['a']\n{spare}"), ""),
     ] {

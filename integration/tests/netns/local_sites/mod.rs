@@ -175,6 +175,13 @@ fn member_reports_and_changes_the_service_of_another_site() {
         status.success()
     });
 
+    let busy = json(&sites, 1, &["connections"])["connections"][0]["backend"].clone();
+    let busy = busy.as_str().expect("a backend");
+    let waited = sites.daemons.phalanx(1, &["drain", busy, "--wait", "--timeout", "2s"]);
+    assert_eq!(waited.status.code(), Some(1));
+    assert_has(&text(&waited.stderr), "it stays in force");
+    assert_eq!(json(&sites, 1, &["undrain", busy])["changed"], true);
+
     sites.daemons.run_ok(1, &["drain", "--member", "3", "--wait"]);
     sites.daemons.run_refused(1, &["drain", "--member", "4"]);
     sites.daemons.run_ok(1, &["undrain", "--member", "3"]);
@@ -361,4 +368,22 @@ fn idle_sites_exchange_only_gossip_and_quic() {
         rate(quic)
     );
     assert!(gossip > 0 && quic > 0 && other == 0, "{listing}");
+}
+
+#[test]
+fn site_that_has_stopped_stays_a_problem_after_the_other_has_restarted() {
+    let mut sites = Sites::start();
+    sites.apply(1, &(web_a() + &web_b()));
+    sites.open(2, VIP_B, 'b');
+    for id in 3..=4 {
+        sites.daemons.run_ok(id, &["leave", "--wait", "--force"]);
+    }
+    eventually("site b's VIP is reported", || sites.problems(1).contains("vip_not_advertised"));
+    (1..=2).for_each(|id| sites.daemons.kill(id));
+    (1..=2).for_each(|id| sites.daemons.spawn(id));
+    sites.open(1, VIP_A, 'a');
+    eventually("site b is reported", || sites.problems(1).contains("site_unreachable"));
+
+    sites.daemons.run_ok(1, &["service", "remove", "web-b", "--force"]);
+    eventually("site b is removed", || !sites.problems(1).contains("site_unreachable"));
 }

@@ -243,7 +243,9 @@ impl Actions<'_> {
         let warning = match target {
             _ if !takes_none => None,
             Target::Member(id) => self.warn_of_single_owner(*id),
-            Target::Backends(service, backends) => self.warn_of_spares(service, backends),
+            Target::Backends(service, backends) => self
+                .warn_of_spares(service, backends)
+                .or_else(|| self.warn_of_remote_backends(service, backends)),
         };
         Ok((done, warning))
     }
@@ -336,7 +338,7 @@ impl Actions<'_> {
             !has_failed
         });
         let done = format!(
-            "host {host}: {} cleared",
+            "host {host}: {} cleared; its configured weights apply",
             phalanx_config::counted(subjects.len(), "override", "overrides")
         );
         (
@@ -430,6 +432,21 @@ impl Actions<'_> {
                 service.name
             )
         })
+    }
+
+    /// Returns a warning if draining `backends` makes their site depend on the WAN.
+    fn warn_of_remote_backends(&self, service: &ServiceSpec, backends: &[BackendKey]) -> Option<String> {
+        let site = &service.backends.iter().find(|backend| backends.contains(&backend.key()))?.site;
+        if !self.has_local_sites || !service.is_at(site) || service.keeps_backends_to_their_site() {
+            return None;
+        }
+        let mut drained = service.clone();
+        for backend in &mut drained.backends {
+            backend.drain |= backends.contains(&backend.key());
+        }
+        let is_remote = |service| self.health.uses_remote_backends(service, site);
+        (is_remote(&drained) && !is_remote(service)).then(|| format!(
+"service {} has too few usable backends left at site {site}, so its new connections there cross the WAN", service.name))
     }
 
     /// Returns the live members that would own connections without member `id`.

@@ -1,6 +1,7 @@
 //! Decides which sites a member reaches, and words the problems of the others.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use phalanx_admin::{ClusterProblem, SiteLink, SiteStatus};
@@ -56,6 +57,9 @@ pub(in crate::daemon) fn report_lifetime(sites: usize) -> Duration {
 pub(in crate::daemon) struct SiteReach<'a> {
     pub(in crate::daemon) own_site: &'a str,
     pub(in crate::daemon) members: Vec<SiteMember>,
+    /// The sites that should exist, while this member has met no other. It may have started during a cut, so it cannot tell
+    /// whether they serve their VIPs.
+    pub(in crate::daemon) unmet: BTreeSet<&'a str>,
 }
 
 impl SiteReach<'_> {
@@ -68,6 +72,7 @@ impl SiteReach<'_> {
         let mut names: BTreeSet<&str> = configured.into_iter().collect();
         names.extend(self.members.iter().map(|member| &*member.site));
         names.extend(reports.values().flatten().map(|site| &*site.name));
+        names.extend(&self.unmet);
         names.remove("");
         let mut sites: Vec<SiteStatus> = names.into_iter().map(|name| self.site(name, reports)).collect();
         let own = sites.clone();
@@ -101,7 +106,8 @@ impl SiteReach<'_> {
             let condition = condition!(about, Severity::Warning, "site unreachable", detail, %site)
                 .with_changing_figures();
             // A member that has just joined has no connection yet, and a third site's report may be outdated.
-            found.push(if unreachable.members == 0 { condition.at_once() } else { condition });
+            let is_lost = unreachable.members == 0 && unreachable.lost > 0;
+            found.push(if is_lost { condition.at_once() } else { condition });
         }
         let has_members =
             |name: &String| sites.iter().any(|site| site.name == *name && site.reachable.is_some());
@@ -136,7 +142,7 @@ impl SiteReach<'_> {
             members,
             alive: count(Liveness::Alive),
             lost,
-            reachable: (members + lost > 0).then_some(is_reached),
+            reachable: (members + lost > 0 || self.unmet.contains(name)).then_some(is_reached),
             round_trip_ms: round_trip.map(|time| time.as_micros() as f64 / 1e3),
             ..SiteStatus::default()
         }
@@ -164,7 +170,10 @@ impl SiteReach<'_> {
                 "although its gossip arrives, so cluster.transfer_port may be blocked".to_owned(),
                 "when it returns",
             ),
-            None => ("so that site or the link to it is down".to_owned(), "when it returns"),
+            None if site.members + site.lost == 0 => (
+"and has met none since it started, so that site or the link to it is down, or no member.remote_seeds connects the two".to_owned(),
+"when it returns"),
+None => ("so that site or the link to it is down".to_owned(), "when it returns"),
         };
         let effect = match owner_site {
             OwnerSite::Any => {
@@ -191,15 +200,35 @@ impl SiteReach<'_> {
 /// Marks those of one member's problems that its `site_unreachable` explains.
 pub(in crate::daemon) fn mark_explained(
     problems: &mut [ClusterProblem],
+    services: &[ServiceSpec],
     site_of: impl Fn(MemberId) -> String,
 ) {
     let unreachable = problems.iter().filter(|problem| problem.code == Code::SiteUnreachable.name());
     let unreachable: BTreeSet<String> =
         unreachable.filter_map(|problem| problem.subject.site.clone()).collect();
-    for problem in
-        problems.iter_mut().filter(|problem| EFFECTS.iter().any(|code| code.name() == problem.code))
-    {
-        let site = problem.subject.member.map(|id| site_of(MemberId(id)));
+    if unreachable.is_empty() {
+        return;
+    }
+    for problem in problems {
+        let site = if EFFECTS.iter().any(|code| code.name() == problem.code) {
+            problem.subject.member.map(|id| site_of(MemberId(id)))
+        } else if problem.code == Code::BackendUnhealthy.name() {
+            site_of_backend(services, &problem.subject)
+        } else {
+            None
+        };
         problem.unreachable_site = site.filter(|site| unreachable.contains(site));
     }
+}
+
+/// Returns the site of the backend or host that `subject` names.
+fn site_of_backend(services: &[ServiceSpec], subject: &Subject) -> Option<String> {
+    let name = subject.backend.as_ref()?;
+    let address: IpAddr =
+        name.parse().or_else(|_| name.parse().map(|socket: SocketAddr| socket.ip())).ok()?;
+    let services =
+        services.iter().filter(|one| subject.service.as_ref().is_none_or(|name| *name == one.name));
+    let backend =
+        services.flat_map(|service| &service.backends).find(|backend| backend.address == address)?;
+    Some(backend.site.clone())
 }

@@ -34,7 +34,8 @@ impl ProblemList {
 
     fn own(&self) -> Vec<ClusterProblem> {
         let mut problems = self.member.own_problems();
-        site_reach::mark_explained(&mut problems, |id| self.sites.site_of(id));
+        let status = self.member.shared.status.load();
+        site_reach::mark_explained(&mut problems, &status.services, |id| self.sites.site_of(id));
         problems
     }
 

@@ -2,7 +2,7 @@
 //!
 //! With several sites, a member regularly asks one member of each how that one sees them, so that no client waits for the WAN.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -101,10 +101,14 @@ impl SiteList {
         let mut members: Vec<SiteMember> =
             present.chain(lost).filter(|member| !member.site.is_empty()).collect();
         members.sort_unstable_by_key(|member| member.id);
-        SiteReach {
-            own_site: status.view.get(self.member.local).map_or("", |own| &own.metadata.site),
-            members,
+        let own_site = status.view.get(self.member.local).map_or("", |own| &own.metadata.site);
+        let mut unmet = BTreeSet::new();
+        if status.configured.has_local_sites() && lock(&self.sites).values().all(|site| site == own_site) {
+            unmet.extend(
+                status.all_sites.services.iter().flat_map(|service| &service.sites).map(String::as_str),
+            );
         }
+        SiteReach { own_site, members, unmet }
     }
 
     async fn judge(self: Arc<Self>) {
@@ -116,9 +120,7 @@ impl SiteList {
             lock(&self.sites).extend(known.map(|member| (member.id, member.metadata.site.clone())));
             let reach = self.reach(&status);
             let sites = reach.sites([], &lock(&self.reports));
-            // A member that has started during a cut cannot know who serves the other sites' VIPs. It reports their seeds.
-            let has_met_no_site = status.configured.has_local_sites() && sites.len() < 2;
-            let services = if has_met_no_site { &status.services } else { &status.all_sites.services };
+            let services = &status.all_sites.services;
             reporter
                 .report(Instant::now(), reach.conditions(&sites, status.configured.owner_site(), services));
         }

@@ -117,7 +117,7 @@ impl Report {
             let about = |code| (code, phalanx_status::Subject::service(service));
             if health.fails_open(key) {
                 let detail = format!(
-                    "service {service} has no healthy backend, so it fails open and uses all of them; check that the backends are running"
+                    "service {service} has no healthy backend that takes new connections, so it fails open and uses the unhealthy ones; check that its backends are running and not drained"
                 );
                 conditions.push(condition!(about(Code::ServiceFailsOpen), Severity::Warning, "no healthy backend; failing open", detail, %service));
             } else if health.uses_spares(key) {

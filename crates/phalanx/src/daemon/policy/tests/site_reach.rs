@@ -18,7 +18,11 @@ fn reach(members: &str) -> SiteReach<'_> {
         round_trip: text.ends_with('.').then(|| Duration::from_millis(10) * id),
         answers_echoes: text.ends_with('e'),
     };
-    SiteReach { own_site: &members[..1], members: (1..).zip(members.split(' ')).map(member).collect() }
+    SiteReach {
+        own_site: &members[..1],
+        members: (1..).zip(members.split(' ')).map(member).collect(),
+        unmet: BTreeSet::new(),
+    }
 }
 
 fn reports(peers: &[&str]) -> Reports {
@@ -61,7 +65,7 @@ fn unreachable_site_explains_only_the_silence_of_its_own_members() {
     let problems = Problems::default();
     problems.reporter().report(Instant::now(), found);
     let mut list = problems.list(LOCAL);
-    mark_explained(&mut list, |id| reach.members[id.0 as usize - 1].site.clone());
+    mark_explained(&mut list, &[], |id| reach.members[id.0 as usize - 1].site.clone());
     let marks: Vec<_> = list.iter().map(|problem| problem.unreachable_site.as_deref()).collect();
     assert_eq!(marks, [None, Some("b"), None, None]);
 }
@@ -82,4 +86,65 @@ fn drain_of_an_unreachable_site_needs_force() {
 #[test]
 fn reports_of_many_sites_are_requested_less_often() {
     assert_eq!([0, 3, 7, 10, 30].map(|sites| report_lifetime(sites).as_secs()), [2, 2, 2, 8, 72]);
+}
+
+/// A service of `sites`, with two backends at site a and the third at site b.
+fn backends_at_two_sites(backends: &str, sites: &[&str]) -> Cluster {
+    Cluster::with(backends, ".", |service| {
+        service.method = Method::Gue;
+        service.sites = sites.iter().map(ToString::to_string).collect();
+        for (backend, site) in service.backends.iter_mut().zip(["a", "a", "b"]) {
+            site.clone_into(&mut backend.site);
+        }
+    })
+}
+
+#[test]
+fn site_that_a_started_member_has_not_met_is_unreachable() {
+    let cluster = backends_at_two_sites("...", &["b"]);
+    for (unmet, reachable, words) in
+        [(&["a", "b"][..], Some(false), "has met none"), (&[], None, "advertises VIP")]
+    {
+        let reach = SiteReach { unmet: unmet.iter().copied().collect(), ..reach("a.") };
+        let sites = reach.sites(["b"], &Reports::new());
+        assert_eq!([sites[0].reachable, sites[1].reachable], [Some(true), reachable]);
+        let found = reach.conditions(&sites, OwnerSite::Local, &cluster.effective.services);
+        assert!(matches!(&found[..], [only] if only.detail.contains(words)), "{found:?}");
+    }
+}
+
+#[test]
+fn unreachable_site_explains_the_failed_checks_of_its_backends() {
+    let (reach, cluster) = (reach("a. bx"), backends_at_two_sites("x.x", &[]));
+    let name = &cluster.service().name;
+    for (subject, expected) in [
+        (phalanx_status::Subject::backend(name, backend(0)), None),
+        (phalanx_status::Subject::backend(name, backend(2)), Some("b")),
+        (phalanx_status::Subject::host(backend(2).address), Some("b")),
+    ] {
+        let mut found = reach.conditions(&reach.sites([], &Reports::new()), OwnerSite::Local, &[]);
+        found.push(condition!((Code::BackendUnhealthy, subject), Severity::Warning, "", "").at_once());
+        let problems = Problems::default();
+        problems.reporter().report(Instant::now(), found);
+        let mut list = problems.list(LOCAL);
+        mark_explained(&mut list, &cluster.effective.services, |_| String::new());
+        assert_eq!(list.iter().find_map(|problem| problem.unreachable_site.as_deref()), expected);
+    }
+}
+
+#[test]
+fn drain_warns_if_a_site_begins_to_use_remote_backends() {
+    for (backends, sites, warns) in [
+        ("...", "a", false),
+        (".d.", "a", true),
+        (".x.", "a", true),
+        ("xd.", "a", false),
+        (".d.", "b", false),
+    ] {
+        let cluster = backends_at_two_sites(backends, &[sites]);
+        let order = Order { backend: Some(backend(0).to_string()), ..Order::default() };
+        let actions = Actions { has_local_sites: true, ..cluster.actions() };
+        let (_, done) = actions.prepare_drain(&order, &Advertisements::default()).unwrap();
+        assert_eq!(done.warnings.concat().contains("cross the WAN"), warns, "{backends} at {sites}");
+    }
 }

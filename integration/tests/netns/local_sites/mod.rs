@@ -175,7 +175,7 @@ fn member_reports_and_changes_the_service_of_another_site() {
         status.success()
     });
 
-    let busy = json(&sites, 1, &["connections"])["connections"][0]["backend"].clone();
+    let busy = json(&sites, 1, &["connections"])["connections"][0]["backend"]["address"].clone();
     let busy = busy.as_str().expect("a backend");
     let waited = sites.daemons.phalanx(1, &["drain", busy, "--wait", "--timeout", "2s"]);
     assert_eq!(waited.status.code(), Some(1));

@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn only_a_distant_single_probe_gives_way_to_an_earlier_one() {
-        let now = Instant::now();
+        let now = crate::test_epoch();
         let backend = BackendId::new([10, 0, 1, 1].into(), Method::Snat, 80);
         let (state, flags) = (FlowState::Established, FlowFlags::default());
         let record =

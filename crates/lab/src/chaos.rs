@@ -26,6 +26,8 @@ pub struct ChaosSite {
     pub backends: u32,
     /// The run has drawn services, and its first members never restart.
     pub is_drawn: bool,
+    /// Each site forwards on its own, so its connections survive neither its crash nor a change of their route.
+    pub has_local_sites: bool,
 }
 
 impl ChaosSite {
@@ -165,6 +167,8 @@ const KINDS: [Kind; 27] = [
 ];
 /// Additional kinds for labs with several sites.
 const SITE_KINDS: [Kind; 4] = [Kind::CutSite, Kind::MuteSite, Kind::CrashSite, Kind::Reroute];
+/// Those for sites that forward on their own.
+const LOCAL_SITE_KINDS: [Kind; 4] = [Kind::CutSite, Kind::MuteSite, Kind::CutSite, Kind::MuteSite];
 /// The kinds for the fabric topology, which replace all others.
 const FABRIC_KINDS: [Kind; 4] = [Kind::HangRouter, Kind::CutUpstream, Kind::ShutUplink, Kind::DrainSite];
 
@@ -250,11 +254,26 @@ impl Schedule {
         self.running.difference(&self.drained).copied().collect()
     }
 
+    /// Returns the owners that may be taken out by a change of this kind.
+    fn dispensable_owners(&self, kind: Kind) -> Vec<u32> {
+        let owners = self.owners();
+        if !self.site.has_local_sites {
+            return owners;
+        }
+        // A site may go on with one member. Beside a drained one, the lab would wait for it to become safe to lose.
+        let is_dispensable = |id: &u32| {
+            let is_neighbour = |other: &&u32| self.site.site_of(**other) == self.site.site_of(*id);
+            let has_drain = kind == Kind::Drain || self.drained.iter().any(|other| is_neighbour(&other));
+            owners.iter().filter(is_neighbour).count() >= if has_drain { MIN_OWNERS } else { 2 }
+        };
+        owners.iter().copied().filter(is_dispensable).collect()
+    }
+
     /// Picks a target for a kind of change, or returns `None` if the change is not possible now.
     fn choose(&mut self, kind: Kind) -> Option<Action> {
-        let owners = self.owners();
+        let owners = self.dispensable_owners(kind);
         let seconds = |rng: &mut SplitMix64, from: u64, to: u64| Duration::from_millis(rng.between(from, to));
-        let enough = owners.len() >= MIN_OWNERS;
+        let enough = self.owners().len() >= MIN_OWNERS;
         let stoppable: Vec<u32> = owners.iter().copied().filter(|id| self.site.may_stop(*id)).collect();
         match kind {
             Kind::Kill if enough => self.rng.pick(&stoppable).map(Action::Kill),
@@ -338,7 +357,9 @@ impl Schedule {
             // During the partition, each side serves the traffic that enters there.
             Kind::CutSite | Kind::MuteSite if enough => {
                 let number = self.rng.between(1, self.site.sites.into()) as u32;
-                let length = seconds(&mut self.rng, 200, 6000);
+                // The members of other local sites are confirmed down only after about 7 s.
+                let length =
+                    seconds(&mut self.rng, 200, if self.site.has_local_sites { 12_000 } else { 6000 });
                 let cut = kind == Kind::CutSite;
                 Some(if cut { Action::CutSite(number, length) } else { Action::MuteSite(number, length) })
             }
@@ -492,7 +513,7 @@ impl Iterator for Schedule {
                 // Kinds left over from the last round stay in the list, so they are more likely in this one.
                 self.due.extend(KINDS);
                 if self.site.sites > 1 {
-                    self.due.extend(SITE_KINDS);
+                    self.due.extend(if self.site.has_local_sites { LOCAL_SITE_KINDS } else { SITE_KINDS });
                 }
                 if self.site.is_drawn {
                     self.due.extend([Kind::Services(ServiceChange::ChangeBalance); 3]);
@@ -555,7 +576,7 @@ mod tests {
     use super::*;
 
     const fn site(topology: Topology) -> ChaosSite {
-        ChaosSite { topology, sites: 1, members: 4, backends: 3, is_drawn: false }
+        ChaosSite { topology, sites: 1, members: 4, backends: 3, is_drawn: false, has_local_sites: false }
     }
 
     fn steps(seed: u64, topology: Topology) -> Vec<Step> {
@@ -691,6 +712,19 @@ mod tests {
             schedule.running.iter().map(|id| site.site_of(*id)).collect::<BTreeSet<_>>().len() == 3
         });
         assert!(whole.count() > 700);
+    }
+
+    #[test]
+    fn local_site_keeps_its_clients_and_an_owner() {
+        for has_local_sites in [true, false] {
+            let mut schedule = Schedule::new(1, ChaosSite { has_local_sites, ..SITES });
+            let is_kept = (0..1000).all(|_| {
+                let step = schedule.next().unwrap();
+                let sites: BTreeSet<u32> = schedule.owners().iter().map(|id| SITES.site_of(*id)).collect();
+                sites.len() == 3 && !step.actions.iter().any(|action| matches!(action, Action::Reroute(..)))
+            });
+            assert_eq!(is_kept, has_local_sites);
+        }
     }
 
     /// Checks the schedule against an independent model of the cluster.

@@ -565,7 +565,10 @@ mod tests {
             (&["--method", "nat", "--direct"], "method nat needs members to translate"),
             (&["--method", "l2", "--topology", "routed"], "method l2 needs"),
             (&["--filter-sources", "1s", "--kill", "1@1s"], "only with faults of the environment"),
-            (&["--sites", "2", "--owner-site", "local", "--chaos", "1"], "crashes whole sites"),
+            (
+                &["--sites", "2", "--owner-site", "local", "--chaos", "1", "--topology", "fabric"],
+                "drains whole sites",
+            ),
             (&["--affinity", "--sites", "2"], "affinity with one site only"),
             (&["--member-frr"], "need the fabric topology"),
             (&["--topology", "fabric", "--ipv6"], "cannot be combined with --ipv6"),

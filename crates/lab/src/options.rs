@@ -276,8 +276,9 @@ impl LabOptions {
              where a client enters"
         );
         ensure!(
-            !self.has_local_sites() || self.chaos.is_none() && self.upgrade_from.is_none(),
-            "--owner-site local works with neither --chaos, which crashes whole sites, nor --upgrade-from"
+            !self.has_local_sites()
+                || self.upgrade_from.is_none() && !(self.chaos.is_some() && self.uses_fabric()),
+            "--owner-site local works with neither --upgrade-from, nor with --chaos in a fabric, which drains whole sites"
         );
         ensure!(
             !self.checks_problems

@@ -4,7 +4,7 @@
 //! *protected*: all members have the same view, none is suspected, every flow is replicated, and no transfer is in
 //! progress. Every flow then has two holders again, so the cluster can lose a member.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -54,13 +54,14 @@ pub(super) struct ActiveFault {
 
 impl Lab {
     /// Returns the layout to generate a schedule for.
-    pub(super) const fn chaos_site(options: &super::LabOptions) -> ChaosSite {
+    pub(super) fn chaos_site(options: &super::LabOptions) -> ChaosSite {
         ChaosSite {
             topology: options.topology,
             sites: options.sites,
             members: options.members,
             backends: options.backends,
             is_drawn: !options.drawn.is_empty(),
+            has_local_sites: options.has_local_sites(),
         }
     }
 
@@ -193,7 +194,10 @@ impl Lab {
             .filter(|member| member.has_process())
             .map(|member| member.id.into())
             .collect();
-        let mut digest: Option<String> = None;
+        // A local site has a view of its own.
+        let local_site =
+            |index: usize| self.options.has_local_sites().then_some(self.world.members[index].site);
+        let mut digests = BTreeMap::new();
         for (index, member) in self.members.iter().enumerate().filter(|(_, member)| member.has_process()) {
             let id = member.id;
             if !self.scraper.is_ready(index) {
@@ -214,11 +218,15 @@ impl Lab {
                 return Some(format!("member {id} sees {seen:?} as active, expected {running:?}"));
             }
             let its = view["view_digest"].as_str().unwrap_or_default().to_owned();
-            if digest.get_or_insert_with(|| its.clone()) != &its {
+            if digests.entry(local_site(index)).or_insert_with(|| its.clone()) != &its {
                 return Some(format!("member {id} has a different view"));
             }
-            // Without replication no member is ever safe to lose, so do not wait for it.
-            if health["safe_to_lose"] == true || !self.options.replication {
+            let is_peer = |other: usize| {
+                other != index && self.members[other].has_process() && local_site(other) == local_site(index)
+            };
+            let is_alone_at_site = self.options.has_local_sites() && !(0..self.members.len()).any(is_peer);
+            // Without replication or a peer, no member is ever safe to lose, so do not wait for it.
+            if health["safe_to_lose"] == true || !self.options.replication || is_alone_at_site {
                 all_protected.insert(id);
             } else if !all_protected.contains(&id) || !is_only_unprotected(&health) {
                 unprotected.get_or_insert_with(|| format!("member {id}: {}", health["reasons"]));

@@ -6,7 +6,7 @@ mod fabric;
 
 use std::time::Duration;
 
-use phalanx::lab::{LabOptions, Topology};
+use phalanx::lab::{LabOptions, OwnerSite, Topology};
 use phalanx_flow::Method;
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{lossless, lossy, site, without_replication};
@@ -60,6 +60,18 @@ fn chaos_with_both_forwarders_source_nat_and_least_connections_breaks_nothing() 
         service_lines: "balance = \"least_connections\"\n".to_owned(),
         ..chaos(Topology::Lan)
     });
+}
+
+#[test]
+fn chaos_at_local_sites_breaks_nothing() {
+    let sites = LabOptions {
+        topology: Topology::Routed,
+        sites: 2,
+        owner_site: OwnerSite::Local,
+        members: 4,
+        ..site(CONNECTIONS, &[])
+    };
+    breaks_nothing(LabOptions { duration: Some(RUN), ..sites }.with_chaos(SEED));
 }
 
 #[test]

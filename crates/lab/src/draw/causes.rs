@@ -1,10 +1,11 @@
 //! Decides whether chaos has caused a problem that a member reports, or a broken connection to a member's server.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use phalanx_admin::{ClusterProblem, Code};
+use phalanx_forwarder::BackendKey;
 
 use crate::environment::CLEARED_WITHIN;
 use crate::traffic::Broken;
@@ -92,8 +93,7 @@ fn follows_from(scope: Scope, code: Code, problem: &ClusterProblem) -> bool {
 }
 
 fn backend_of(problem: &ClusterProblem) -> Option<IpAddr> {
-    let name = problem.subject.backend.as_ref()?;
-    name.parse().ok().or_else(|| name.parse().ok().map(|with_port: SocketAddr| with_port.ip()))
+    Some(problem.subject.backend.as_ref()?.parse::<BackendKey>().ok()?.address)
 }
 
 /// The time for which a member was stopped or cut off, and its server with it.

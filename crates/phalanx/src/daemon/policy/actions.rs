@@ -445,8 +445,12 @@ impl Actions<'_> {
             backend.drain |= backends.contains(&backend.key());
         }
         let is_remote = |service| self.health.uses_remote_backends(service, site);
-        (is_remote(&drained) && !is_remote(service)).then(|| format!(
-"service {} has too few usable backends left at site {site}, so its new connections there cross the WAN", service.name))
+        (is_remote(&drained) && !is_remote(service)).then(|| {
+            format!(
+                "service {} has too few usable backends left at site {site}, so its new connections there cross the WAN",
+                service.name
+            )
+        })
     }
 
     /// Returns the live members that would own connections without member `id`.

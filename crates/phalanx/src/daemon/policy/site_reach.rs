@@ -1,13 +1,13 @@
 //! Decides which sites a member reaches, and words the problems of the others.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use phalanx_admin::{ClusterProblem, SiteLink, SiteStatus};
 use phalanx_config::{OwnerSite, ServiceSpec};
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
+use phalanx_forwarder::BackendKey;
 use phalanx_status::{Code, Condition, Severity, Subject, condition, named};
 
 use super::name_lookup::list;
@@ -57,8 +57,8 @@ pub(in crate::daemon) fn report_lifetime(sites: usize) -> Duration {
 pub(in crate::daemon) struct SiteReach<'a> {
     pub(in crate::daemon) own_site: &'a str,
     pub(in crate::daemon) members: Vec<SiteMember>,
-    /// The sites that should exist, while this member has met no other. It may have started during a cut, so it cannot tell
-    /// whether they serve their VIPs.
+    /// The sites that services name, or none once this member has seen a member of another site. Until then, it cannot tell
+    /// a stopped site from a cut WAN.
     pub(in crate::daemon) unmet: BTreeSet<&'a str>,
 }
 
@@ -171,9 +171,12 @@ impl SiteReach<'_> {
                 "when it returns",
             ),
             None if site.members + site.lost == 0 => (
-"and has met none since it started, so that site or the link to it is down, or no member.remote_seeds connects the two".to_owned(),
-"when it returns"),
-None => ("so that site or the link to it is down".to_owned(), "when it returns"),
+                "and has met none since it started, so that site or the link to it is down, \
+                 or no member.remote_seeds connects the two"
+                    .to_owned(),
+                "when it returns",
+            ),
+            None => ("so that site or the link to it is down".to_owned(), "when it returns"),
         };
         let effect = match owner_site {
             OwnerSite::Any => {
@@ -223,9 +226,7 @@ pub(in crate::daemon) fn mark_explained(
 
 /// Returns the site of the backend or host that `subject` names.
 fn site_of_backend(services: &[ServiceSpec], subject: &Subject) -> Option<String> {
-    let name = subject.backend.as_ref()?;
-    let address: IpAddr =
-        name.parse().or_else(|_| name.parse().map(|socket: SocketAddr| socket.ip())).ok()?;
+    let BackendKey { address, .. } = subject.backend.as_ref()?.parse().ok()?;
     let services =
         services.iter().filter(|one| subject.service.as_ref().is_none_or(|name| *name == one.name));
     let backend =

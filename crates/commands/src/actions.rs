@@ -70,7 +70,7 @@ pub struct Drain {
     /// Show the progress, and return when no connection is active in the whole cluster. After a deadline, that is once they are reset.
     #[arg(long)]
     wait: bool,
-    /// With --wait: give up after this time, with exit status 1. The drain stays, and resets no connection.
+    /// With --wait: give up after this time, with exit status 1. The drain and its deadline stay in force.
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, requires = "wait")]
     timeout: Option<Duration>,
     /// Change nothing, and say which connections and VIPs would move or break.

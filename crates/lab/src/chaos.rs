@@ -167,7 +167,7 @@ const KINDS: [Kind; 27] = [
 ];
 /// Additional kinds for labs with several sites.
 const SITE_KINDS: [Kind; 4] = [Kind::CutSite, Kind::MuteSite, Kind::CrashSite, Kind::Reroute];
-/// Those for sites that forward on their own.
+/// The additional kinds with `owner_site = "local"`. Each is listed twice, so that a round has as many site faults.
 const LOCAL_SITE_KINDS: [Kind; 4] = [Kind::CutSite, Kind::MuteSite, Kind::CutSite, Kind::MuteSite];
 /// The kinds for the fabric topology, which replace all others.
 const FABRIC_KINDS: [Kind; 4] = [Kind::HangRouter, Kind::CutUpstream, Kind::ShutUplink, Kind::DrainSite];
@@ -260,7 +260,7 @@ impl Schedule {
         if !self.site.has_local_sites {
             return owners;
         }
-        // A site may go on with one member. Beside a drained one, the lab would wait for it to become safe to lose.
+        // A site keeps one owner, or two beside a drained member: the lab waits for `safe_to_lose` unless a member runs alone.
         let is_dispensable = |id: &u32| {
             let is_neighbour = |other: &&u32| self.site.site_of(**other) == self.site.site_of(*id);
             let has_drain = kind == Kind::Drain || self.drained.iter().any(|other| is_neighbour(&other));

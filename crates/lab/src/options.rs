@@ -278,7 +278,7 @@ impl LabOptions {
         ensure!(
             !self.has_local_sites()
                 || self.upgrade_from.is_none() && !(self.chaos.is_some() && self.uses_fabric()),
-            "--owner-site local works with neither --upgrade-from, nor with --chaos in a fabric, which drains whole sites"
+            "--owner-site local works neither with --upgrade-from nor with --chaos in a fabric, which drains whole sites"
         );
         ensure!(
             !self.checks_problems

@@ -83,6 +83,12 @@ fn follows_from(scope: Scope, code: Code, problem: &ClusterProblem) -> bool {
         Scope::Member(_) if matches!(code, Code::NoNextHop | Code::SeedSilent | Code::SiteUnreachable) => {
             true
         }
+        // Its subject is the VIP if one side of a partition has received the other's announcement.
+        Scope::Member(id)
+            if code == Code::SplitBrain && problem.detail.starts_with(&format!("member {id} ")) =>
+        {
+            true
+        }
         Scope::Member(id) => {
             is_unreachability && (problem.subject.member == Some(id) || problem.seen_by.contains(&id))
         }
@@ -136,6 +142,8 @@ mod tests {
             (Scope::Member(4), 5, Code::MemberDown, Subject::member(3), false),
             (Scope::Member(1), 5, Code::MemberDown, Subject::member(3), true),
             (Scope::Member(1), 5, Code::VipConflict, Subject::default(), false),
+            (Scope::Member(2), 5, Code::SplitBrain, Subject::default(), true),
+            (Scope::Member(3), 5, Code::SplitBrain, Subject::default(), false),
             (Scope::Loss, 5, Code::MemberDown, Subject::member(3), false),
             (Scope::Sites, 5, Code::MemberDown, Subject::member(3), true),
             (failing, 5, Code::BackendUnhealthy, backend("10.0.1.101:84"), true),
@@ -151,7 +159,7 @@ mod tests {
                 seen_by: vec![1],
                 subject,
                 since_ms: 0,
-                detail: String::new(),
+                detail: "member 2 with MAC address 02:00:00:00:00:02 also advertises a VIP".to_owned(),
                 remedy: String::new(),
                 unreachable_site: None,
             };

@@ -70,16 +70,16 @@ impl Advertisements {
     /// Describes the VIPs for which both this site and another answer ARP or NDP.
     pub(crate) fn site_conflicts(&self) -> impl Iterator<Item = Condition> {
         self.vips().filter_map(|vip| {
-let theirs = self.site_answering_for(vip)?;
-let mut sites = [self.member(self.elected(vip)?)?.site.as_str(), theirs];
-sites.sort_unstable();
-let [one, other] = sites;
-let detail = format!(
-"sites {one} and {other} both answer ARP or NDP for {}, and neither knows the other's connections; set the service's sites to one of them",
-self.name(vip)
-);
-Some(condition!((Code::VipConflict, Subject::vip(vip)), Severity::Warning, "two sites answer for one VIP", detail, %vip))
-})
+            let theirs = self.site_answering_for(vip)?;
+            let mut sites = [self.member(self.elected(vip)?)?.site.as_str(), theirs];
+            sites.sort_unstable();
+            let [one, other] = sites;
+            let detail = format!(
+                "sites {one} and {other} both answer ARP or NDP for {}, and neither knows the other's connections; set the service's sites to one of them",
+                self.name(vip)
+            );
+            Some(condition!((Code::VipConflict, Subject::vip(vip)), Severity::Warning, "two sites answer for one VIP", detail, %vip))
+        })
     }
 
     fn site_answering_for(&self, address: IpAddr) -> Option<&str> {

@@ -149,10 +149,10 @@ hash_seed = "{hash_seed}"
         let seeds = toml::Value::from(self.seeds.clone());
         let scope = if self.site.is_some() { " of this site" } else { "" };
         let site = self.site.as_deref().map_or_else(String::new, |site| {
-let site = toml::Value::from(site);
-let remote_seeds = toml::Value::from(self.remote_seeds.clone());
-format!("\nsite = {site}\n# Members of other sites, through which this site finds them all.\nremote_seeds = {remote_seeds}")
-});
+            let site = toml::Value::from(site);
+            let remote_seeds = toml::Value::from(self.remote_seeds.clone());
+            format!("\nsite = {site}\n# Members of other sites, through which this site finds them all.\nremote_seeds = {remote_seeds}")
+        });
         let state_dir = toml::Value::from(self.state_dir.as_str());
         let answer_arp = setting("answer_arp", self.answer_arp.then_some(true), "true");
         let route_table = setting("route_table", self.route_table, "100");

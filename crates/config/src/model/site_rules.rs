@@ -114,8 +114,8 @@ impl SiteRules<'_> {
             && !is_one_site
         {
             warnings.push(format!(
-"it runs at site {site} alone, but its connections depend on members across the WAN: cluster.owner_site = \"local\" keeps them within the site"
-));
+                "it runs at site {site} alone, but its connections depend on members across the WAN: cluster.owner_site = \"local\" keeps them within the site"
+            ));
         }
         warnings.into_iter().map(|warning| format!("service {}: {warning}", service.name)).collect()
     }

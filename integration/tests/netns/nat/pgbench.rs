@@ -86,7 +86,7 @@ fn all_clients_abort_with_haproxy_and_keepalived() {
     std::fs::write(&file, proxy).unwrap();
     let mut machines = MEMBERS.map(|id| {
         let host = &site.network.members[id as usize - 1];
-let priority = 200 - 50 * id;
+        let priority = 200 - 50 * id;
         let vrrp = format!(
             "vrrp_instance db {{\n interface eth0\n virtual_router_id 51\n priority {priority}\n virtual_ipaddress {{\n  {vip}\n }}\n}}\n"
         );

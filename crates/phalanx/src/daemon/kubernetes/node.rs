@@ -145,9 +145,9 @@ impl Node {
         let cookie = keys.ok().and_then(|keys| keys.cookies().next()).filter(|_| !services.is_empty());
         let started = cookie.map(|cookie| ResetRelay::start(file, cookie, services)).transpose();
         let failure = started.as_ref().err().map(|error| {
-let detail = format!("clients that reuse the port of a connection that a terminating pod has reset may fail to connect: {error}");
-condition!(Code::HostSetup, Severity::Warning, "cannot watch the resets of terminating pods", detail, %error)
-});
+            let detail = format!("clients that reuse the port of a connection that a terminating pod has reset may fail to connect: {error}");
+            condition!(Code::HostSetup, Severity::Warning, "cannot watch the resets of terminating pods", detail, %error)
+        });
         self.relay_failed_at = failure.is_some().then_some(now);
         self.relay_reporter.report(now, failure);
         self.reset_relay = started.ok().flatten();

@@ -58,6 +58,13 @@ impl Release {
         }
     }
 
+    /// The crates that need optimising, besides those of today's dev profile.
+    ///
+    /// Before 0.3, a daemon reads whole tables for each request to its API, and would otherwise answer too late for the lab.
+    fn slow_crates(self) -> &'static [&'static str] {
+        if self < Self::V0_3 { &["phalanx", "phalanx-forwarder-xdp"] } else { &[] }
+    }
+
     /// The options of `phalanx lab` for each cluster that is upgraded from this release.
     fn clusters(self) -> Vec<&'static str> {
         let mut clusters = vec!["--forwarder rawsock", "--forwarder xdp"];
@@ -120,7 +127,10 @@ fn build(root: &Path, release: Release) -> Result<PathBuf> {
     execute(Command::new("tar").arg("-C").arg(&source).args(["--touch", "-xf"]).arg(&archive))?;
     let manifest = source.join("Cargo.toml");
     let (released, current) = (fs::read_to_string(&manifest)?, fs::read_to_string(root.join("Cargo.toml"))?);
-    fs::write(&manifest, [split_off_profiles(&released)?.0, split_off_profiles(&current)?.1].concat())?;
+    let mut text = [split_off_profiles(&released)?.0, split_off_profiles(&current)?.1].concat();
+    let optimise = |name| format!("\n[profile.dev.package.{name}]\nopt-level = 2\ncodegen-units = 1\n");
+    text.extend(release.slow_crates().iter().map(optimise));
+    fs::write(&manifest, text)?;
     execute(cargo(&source, &["build", "--locked", "--bin", "phalanx"]).envs([
         ("CARGO_TARGET_DIR", cache.join("target").as_os_str()),
         ("CARGO_INCREMENTAL", "0".as_ref()),

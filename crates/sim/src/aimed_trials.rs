@@ -107,7 +107,7 @@ const RESTART: Duration = Duration::from_millis(500);
 const FORGED: &str = "forged";
 
 /// The trials of the rules by which source NAT follows its servers.
-pub const SOURCE_NAT_TRIALS: [Trial; 13] = [
+pub const SOURCE_NAT_TRIALS: [Trial; 14] = [
     Trial {
         name: "backends-restart",
         changes: |_| (0..6).map(|backend| (0, BackendRefuses(backend, RESTART))).collect(),
@@ -132,6 +132,12 @@ pub const SOURCE_NAT_TRIALS: [Trial; 13] = [
     Trial {
         name: "backend-refuses+crash",
         changes: |draw| vec![(0, BackendRefuses(1, 5 * RESTART)), (draw.soon, Crash(draw.first))],
+    },
+    Trial {
+        name: "backend-refuses+leave",
+        changes: |draw| {
+            vec![(0, BackendRefuses(1, 5 * RESTART)), (0, Arrivals(400, 2 * RESTART)), (0, Leave(draw.first))]
+        },
     },
     Trial {
         name: "backend-refuses+pause",

@@ -35,7 +35,9 @@ fn no_client_sees_a_refusal_or_waits_and_the_copy_only_saves_time() {
     let (refused, late) = outcome(Some(Fault::SynCopyLost));
     assert!(refused == 0 && late > 20, "{refused} refused, {late} late");
     assert!(outcome(Some(Fault::OlderMember)).0 > 0);
-    assert_eq!(broken("backend-refuses+crash", None), 0);
+    for name in ["backend-refuses+crash", "backend-refuses+leave"] {
+        assert_eq!(broken(name, None), 0, "{name}");
+    }
 }
 
 /// The client's retransmission has opened the connection through another member by then.

@@ -83,7 +83,7 @@ fn follows_from(scope: Scope, code: Code, problem: &ClusterProblem) -> bool {
         Scope::Member(_) if matches!(code, Code::NoNextHop | Code::SeedSilent | Code::SiteUnreachable) => {
             true
         }
-        // Its subject is the VIP if one side of a partition has received the other's announcement.
+        // When two members advertise one VIP, the problem's subject is that VIP, and only its sentence names the peer.
         Scope::Member(id)
             if code == Code::SplitBrain && problem.detail.starts_with(&format!("member {id} ")) =>
         {

@@ -72,21 +72,29 @@ prepare() {
     done
 }
 
-# background STEP...: two workers take the steps that have not passed yet in order. They run at idle priority, so they only
-# use the CPU time that the foreground leaves and do not delay its timers. `end_steps` shows their output.
+# alongside STEP...: a worker runs these steps beside the foreground, at the same priority.
+alongside() { work_through "$@" >/dev/null & }
+
+# background STEP...: two workers run these steps at idle priority, so they only use the CPU time that the other steps leave
+# and do not delay their timers.
 background() {
-    local name
     for _ in 1 2; do
         (
             worker=$BASHPID
             renice --priority 19 --pid "$worker"
             chrt --idle --pid 0 "$worker"
-            for name; do
-                if ! has_passed "$name" && claim "$name"; then
-                    slowdown=$BACKGROUND_SLOWDOWN execute "$name" >"$logs/$name/output"
-                fi
-            done
+            slowdown=$BACKGROUND_SLOWDOWN work_through "$@"
         ) >/dev/null &
+    done
+}
+
+# work_through STEP...: runs the steps that have neither passed nor begun, in order. `end_steps` shows their output.
+work_through() {
+    local name
+    for name; do
+        if ! has_passed "$name" && claim "$name"; then
+            execute "$name" >"$logs/$name/output"
+        fi
     done
 }
 

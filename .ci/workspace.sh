@@ -92,7 +92,7 @@ step_build() {
 
 # guest_tests KERNEL [FILTER]...
 guest_tests() {
-    PHALANX_PROGRAM=$programs/phalanx PHALANX_GUEST_TESTS=$programs/kernels integration/guest/test "$@"
+    PHALANX_PROGRAM=${PHALANX_PROGRAM:-$programs/phalanx} PHALANX_GUEST_TESTS=$programs/kernels integration/guest/test "$@"
 }
 
 # require_tests COMMAND...: also fails if the command's filter matched no test, which libtest reports as success.

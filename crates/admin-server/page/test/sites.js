@@ -45,8 +45,11 @@ export function start(program, directory) {
     `);
   }
   // A link-local address would appear a second later, and Chromium aborts its requests when an address changes.
-  const member = `ip link add eth0 type veth peer name port$1 netns $2 && nsenter --net --target $2 ip link set port$1 master wan up &&
+  // The neighbour entries are static, because a cut WAN does not stop ARP, which members would report as a second problem.
+  const member = `ip link add eth0 address 02:00:00:00:00:0$1 type veth peer name port$1 netns $2 &&
+    nsenter --net --target $2 ip link set port$1 master wan up &&
     ip address add 10.0.1.1$1/24 dev eth0 && ip link set eth0 addrgenmode none && ip link set eth0 up && ip link set lo up &&
+    for peer in 1 2 3; do ip neighbour add 10.0.1.1$peer lladdr 02:00:00:00:00:0$peer dev eth0; done &&
     exec "$0" run --config "$3/member$1.toml"`;
   const network = `"$0" keygen "$1/cluster.key" && ip link add wan up type bridge &&
     for id in 1 2 3; do setpriv --pdeathsig KILL unshare --net sh -c "$2" "$0" $id $$ "$1" & done; wait`;

@@ -18,6 +18,7 @@ use crate::planned_change::{Action, Input, Phase};
 use crate::planner::{Destinations, FailedBackends, Planner, REMAPPED, Service, TableChange};
 
 mod anti_entropy;
+mod awaited_merge;
 mod backend_gc;
 mod cache_recovery;
 mod catch_up;
@@ -470,8 +471,10 @@ impl Control {
             self.calm_since = None;
         }
         let is_settled_changed = self.update_settled(now);
+        let is_wait_changed = self.update_awaited_merge(now);
         if change.is_some()
             || is_settled_changed
+            || is_wait_changed
             || !still.is_empty()
             || resumed.is_some()
             || !view.differs_only_in_reports(&before)

@@ -115,6 +115,11 @@ impl Traffic {
         } else if self.last.is_none_or(|last| now.duration_since(last) >= TRAFFIC_TIMEOUT) {
             self.since = None;
         }
-        self.since.is_none_or(|since| now.duration_since(since) < GUARD_TIME)
+        !self.is_steady(now)
+    }
+
+    /// Whether packets have arrived for [`GUARD_TIME`].
+    pub(crate) fn is_steady(&self, now: Instant) -> bool {
+        self.since.is_some_and(|since| now.duration_since(since) >= GUARD_TIME)
     }
 }

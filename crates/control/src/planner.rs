@@ -134,6 +134,8 @@ pub struct Planner {
     is_settled: bool,
     /// See [`Plan::follows_servers`].
     pub(crate) follows_servers: bool,
+    /// This member has been cut off from its peers, so its services with source NAT take no new connections.
+    pub(crate) awaits_merge: bool,
     blocks: Arc<[Block]>,
 }
 
@@ -152,6 +154,7 @@ impl Planner {
             new_suspect: None,
             is_settled: false,
             follows_servers: false,
+            awaits_merge: false,
         })
     }
 
@@ -529,6 +532,10 @@ impl Planner {
         let gateways: BTreeSet<IpAddr> = self.services().filter_map(|service| service.gateway).collect();
         let suspects = members.iter().filter(|member| member.liveness == Liveness::Suspect);
         let suspects: Vec<IpAddr> = suspects.map(|member| member.address).collect();
+        let mut services = self.services.to_plan(&self.backends, self.fixed.replicate_syn, &suspects);
+        if self.awaits_merge {
+            services.iter_mut().filter(|service| service.source.is_some()).for_each(services::drop_syns);
+        }
         Plan {
             local: self.rows.slot_of(self.fixed.local),
             site: self.site(),
@@ -544,7 +551,7 @@ impl Planner {
                 fragment: self.fixed.handoff.fragment || self.fragments && !self.rows.has_legacy(),
                 ..self.fixed.handoff
             },
-            services: self.services.to_plan(&self.backends, self.fixed.replicate_syn, &suspects),
+            services,
             backends: self.backends.to_plan(),
             nat_replies: Arc::clone(&self.nat.table),
             gateways: gateways.into_iter().collect(),

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::Control;
 
-const TASKS: [fn(&mut Control, Instant); 15] = [
+const TASKS: [fn(&mut Control, Instant); 16] = [
     Control::report_if_due,
     |control, _| control.report_if_preallocated(),
     Control::read_counters_if_due,
@@ -19,6 +19,7 @@ const TASKS: [fn(&mut Control, Instant); 15] = [
     Control::leave_if_due,
     Control::evict_flows_if_due,
     Control::settle_if_due,
+    Control::await_merge_if_due,
     |control, now| control.with_context(now, |_, source_nat, context| source_nat.handle_timeout(context)),
 ];
 

@@ -346,6 +346,13 @@ impl ServicePlan {
     }
 }
 
+/// Makes the forwarder drop the SYNs that it would have given a backend, so that their clients retransmit them.
+pub(super) fn drop_syns(service: &mut PlanService) {
+    service.refuses &= service.slots.is_empty();
+    service.slots = no_slots();
+    service.settings.has_picks = false;
+}
+
 /// A slot table without backends.
 fn no_slots() -> Arc<Slots> {
     Arc::new(Slots::new(BackendList::new([0; 2], &[]), |_| BackendIndex::NONE))

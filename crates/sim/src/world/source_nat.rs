@@ -201,6 +201,7 @@ impl World {
             Verdict::ToClient => match self.by_key[&decision.key] {
                 client if client != flow => {
                     self.foreign_segments += 1;
+                    self.log(|| format!("m{} gives flow {client} a foreign {segment:?}", node + 1));
                     self.check(|checker, world, findings| {
                         checker.on_foreign_segment(world, &segment, client, findings);
                     });

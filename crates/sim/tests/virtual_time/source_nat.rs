@@ -94,7 +94,8 @@ fn member_that_returns_with_old_records_gives_no_client_anothers_data() {
             runner::run(seed, options).foreign_segments
         };
         let exposed = exposing_seed(name, 0, |seed| foreign(seed, Some(Fault::SourcesNotHeld)) > 0);
-        for seed in phalanx_testkit::seeds(exposed..exposed + 10) {
+        // With seed 4, a SYN reaches the returning member before it has merged.
+        for seed in phalanx_testkit::seeds(exposed..exposed + 10).chain([4]) {
             assert_eq!(foreign(seed, None), 0, "{name}, seed {seed}");
         }
     }

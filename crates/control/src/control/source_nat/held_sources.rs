@@ -77,6 +77,11 @@ impl HeldSources {
         self.holds.values().any(|hold| created_at <= hold.created_by) || self.tuples.contains(key)
     }
 
+    /// Whether sources are held for a member that is confirmed down.
+    pub(in crate::control) fn has_lost_member(&self) -> bool {
+        self.holds.values().any(|hold| hold.is_lost)
+    }
+
     /// Begins and ends holds. `before` is the previous view.
     ///
     /// A member that stays suspected, or returns without merging, extends no hold. The held records would otherwise take
@@ -193,7 +198,7 @@ impl HeldSources {
     }
 
     fn forget_tuples_if_unheld(&mut self) {
-        if !self.holds.values().any(|hold| hold.is_lost) {
+        if !self.has_lost_member() {
             self.tuples = HashSet::new();
         }
     }

@@ -6,6 +6,7 @@ use phalanx_forwarder::Counted;
 use super::source_nat::{CLIENT, SERVER, snat};
 use super::*;
 use crate::control::source_nat::held_sources::held_for;
+use crate::partition_guard::GUARD_TIME;
 
 /// Longer than any record lasts after a RST.
 const EXPIRY: Duration = Duration::from_secs(10);
@@ -211,5 +212,40 @@ fn restarted_daemon_holds_for_its_predecessors_peers_unless_it_was_down_for_too_
         let record = cluster.forwarder(1).get(&key(n));
         let is_held = record.map(|record| cluster.control(1).source_nat.held.holds(&record));
         assert_eq!(is_held, is_kept.then_some(true), "{down_for:?}");
+    }
+}
+
+#[test]
+fn member_that_was_cut_off_drops_syns_until_it_merges_or_has_steady_traffic() {
+    for (was_cut_off, merges) in [(false, false), (true, false), (true, true)] {
+        let (mut cluster, open) = Cluster::with_open_flow();
+        let new = cluster.flow_of_first_two(open + 1);
+        let takes_syn = |cluster: &Cluster| {
+            let left = cluster.segment(1, key(new), SYN, CLIENT, 0);
+            assert!(left.to_client.is_none());
+            left.to_server.is_some()
+        };
+        let whole = View::clone(cluster.control(1).view());
+        let mut alone = whole.clone();
+        alone.members.truncate(1);
+        alone.judge(MemberId(1));
+        let peers = cluster.members.split_off(&2);
+        cluster.cut = vec![(1, 2), (1, 3)];
+        cluster.show(alone);
+        for is_cut_off in [was_cut_off, false] {
+            cluster.control(1).set_cut_off(is_cut_off);
+            cluster.pass(MINUTE);
+        }
+        cluster.set_next_hops();
+        assert_eq!(takes_syn(&cluster), !was_cut_off);
+
+        if merges {
+            cluster.members.extend(peers);
+            cluster.show(whole);
+            cluster.set_next_hops();
+        } else {
+            cluster.pass(TICK + GUARD_TIME);
+        }
+        assert!(takes_syn(&cluster), "{was_cut_off} {merges}");
     }
 }

@@ -65,7 +65,8 @@ fn run_cell(site: &mut Site, target: Target, fault: Fault) -> (String, Vec<Strin
 
     let mut failures = Vec::new();
     let causes = fault.causes(site.recipe);
-    let injected = fault.inject(site, id);
+    let mut injected = fault.inject(site, id);
+    let mut repetitions = [LEAST_FAULT, 2 * LEAST_FAULT].into_iter().peekable();
     let began = Instant::now();
     let mut reported = BTreeSet::new();
     let (mut has_resumed, mut is_named) = (false, false);
@@ -74,6 +75,13 @@ fn run_cell(site: &mut Site, target: Target, fault: Fault) -> (String, Vec<Strin
         reported.extend(site.problems());
         is_named = causes.is_empty() || causes.iter().any(|cause| reported.contains(*cause));
         has_resumed = has_resumed || traffic::is_served(site);
+        // The member may have moved in front before the program took an echo, and then has nothing to report.
+        if fault == Fault::ForeignProgram
+            && !is_named
+            && repetitions.next_if(|at| began.elapsed() > *at).is_some()
+        {
+            injected = fault.inject(site, id);
+        }
     }
     if !has_resumed {
         failures.push("service does not resume".to_owned());

@@ -36,8 +36,7 @@ impl Builder<'_> {
         self.netlink.set_up(bridge)?;
         self.add_addresses(bridge, vip_subnet(false, ROUTER), 24, vip_subnet(true, ROUTER))?;
         for host in members {
-            let name = format!("{}-client", host.netns.name());
-            let port = self.link(&host.netns, &name, CLIENT_INTERFACE, self.options.mtu)?;
+            let port = self.link(&host.netns, &port_name(host), CLIENT_INTERFACE, self.options.mtu)?;
             self.netlink.set_master(port, Some(bridge))?;
             host.client_port = Some(port);
             host.restore_client_link()?;
@@ -79,4 +78,9 @@ impl World {
     pub fn answering_member(&self, vip: IpAddr) -> Result<Option<u32>> {
         self.resolve_member((&self.router, CLIENT_BRIDGE), vip, CLIENT_INTERFACE)
     }
+}
+
+/// Returns the name of the router's end of a member's link to this LAN.
+pub(super) fn port_name(host: &Host) -> String {
+    format!("{}-client", host.netns.name())
 }

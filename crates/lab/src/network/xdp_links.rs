@@ -5,17 +5,21 @@ use std::os::fd::OwnedFd;
 use anyhow::{Context as _, Result};
 use phalanx_netlink::prepare_xdp_peer;
 
-use super::{INTERFACE, World};
+use super::{CLIENT_INTERFACE, INTERFACE, World, client_lan};
 use crate::netns::Netns;
 
 impl World {
-    /// Prepares one member's link, in a network whose other links keep their offloads.
+    /// Prepares one member's links, in a network whose other links keep their offloads.
     pub fn prepare_for_xdp(&mut self, number: u32) -> Result<()> {
         let host = &self.members[number as usize - 1];
         let router = host.site.checked_sub(1).map_or(&self.router, |other| &self.other_sites[other].router);
         let pass = prepare_port(router, host.netns.name(), host.port)?;
         prepare_member(&host.netns, INTERFACE)?;
         self.passes.extend(pass);
+        if let Some(port) = host.client_port {
+            self.passes.extend(prepare_port(router, &client_lan::port_name(host), port)?);
+            prepare_member(&host.netns, CLIENT_INTERFACE)?;
+        }
         Ok(())
     }
 }

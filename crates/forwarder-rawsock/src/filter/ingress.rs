@@ -95,13 +95,13 @@ impl Ingress {
     }
 
     /// Installs a drop filter for `selection` as the first program on the interface `index`, replacing the member's
-    /// previous one.
+    /// previous one. The filters of [`drop_after_leaving`] stay, because a leaving member installs them before it stops.
     pub(crate) fn install(&mut self, index: u32, selection: &Selection) -> Result<()> {
         let program = selection.drop_program();
         match self.install_program(index, DropKind::Member, &program, None) {
             Ok(()) => {
                 // Delete any clsact filters from an earlier start that could not use tcx.
-                self.delete_filters(index, |handle| is_member_handle(handle) || is_left_handle(handle))
+                self.delete_filters(index, is_member_handle)
             }
             Err(error) => {
                 tracing::debug!(index, %error, "cannot attach tcx program; falling back to a clsact filter");
@@ -186,7 +186,7 @@ impl Ingress {
         Ok(None)
     }
 
-    /// Attaches a program first on tcx, then detaches the member's previous ones.
+    /// Attaches a program first on tcx, then detaches the member's previous ones of that kind.
     fn install_program(
         &self,
         index: u32,
@@ -196,13 +196,9 @@ impl Ingress {
     ) -> io::Result<()> {
         let tcx = self.tcx.as_ref().ok_or(io::ErrorKind::Unsupported)?;
         let before = tcx.programs(index)?;
-        tcx.attach_first(index, &LoadedProgram::load(&self.name(drop_kind), program, life)?)?;
-        let replaced = match drop_kind {
-            DropKind::Member => ALL_KINDS.as_slice(),
-            DropKind::Left | DropKind::LeftSenders => &[drop_kind],
-        };
-        let names: Vec<String> = replaced.iter().map(|drop_kind| self.name(*drop_kind)).collect();
-        for old in before.iter().filter(|old| names.contains(&old.name)) {
+        let name = self.name(drop_kind);
+        tcx.attach_first(index, &LoadedProgram::load(&name, program, life)?)?;
+        for old in before.iter().filter(|old| old.name == name) {
             tcx.detach(index, old.id)?;
         }
         Ok(())
@@ -238,7 +234,7 @@ impl Ingress {
         for old in previous.iter().filter(|old| !added.contains(&(old.priority, old.handle))) {
             self.delete_filter(index, old.priority, old.handle)?;
         }
-        self.delete_filters(index, is_left_handle)
+        Ok(())
     }
 
     /// Adds a filter at the first priority, starting with `filter.priority`, that no other kind of filter uses, and

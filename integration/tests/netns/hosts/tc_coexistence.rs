@@ -145,6 +145,23 @@ fn program_that_cannot_be_preceded_is_reported() {
 }
 
 #[test]
+fn repair_during_a_leave_keeps_the_temporary_drop_filter() {
+    let wire = Wire::new();
+    let leave = || {
+        let forwarder = start();
+        let (hand_off, life) = ((ip("10.0.0.1"), 6081), Duration::from_secs(600));
+        drop_after_leaving(&[INTERFACE.to_owned()], [ip("192.0.2.1")], None, hand_off, Vec::new(), life)
+            .expect("a filter");
+        forwarder.repair_ingress_filters();
+        forwarder.shutdown();
+    };
+    wire.host().enter(leave).expect("enter");
+    let before = wire.by_kernel();
+    wire.exchange(&syns(), 0, &|| 0);
+    assert_eq!(wire.by_kernel(), before);
+}
+
+#[test]
 fn drop_filter_left_after_leaving_expires() {
     let wire = Wire::new();
     let hand_off = (ip("10.0.0.1"), 6081);

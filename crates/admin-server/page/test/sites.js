@@ -45,7 +45,7 @@ export function start(program, directory) {
     `);
   }
   // A link-local address would appear a second later, and Chromium aborts its requests when an address changes.
-  // The neighbour entries are static, because a cut WAN does not stop ARP, which members would report as a second problem.
+  // Cutting a bridge port also stops ARP, unlike a cut WAN. Static neighbour entries keep members from reporting `no_next_hop`.
   const member = `ip link add eth0 address 02:00:00:00:00:0$1 type veth peer name port$1 netns $2 &&
     nsenter --net --target $2 ip link set port$1 master wan up &&
     ip address add 10.0.1.1$1/24 dev eth0 && ip link set eth0 addrgenmode none && ip link set eth0 up && ip link set lo up &&

@@ -46,6 +46,12 @@ fn await_next_hops(cluster: &Cluster, count: usize) {
     eventually(&format!("the router has {count} next hops"), || next_hops(cluster, VIP) == count);
 }
 
+fn is_bfd_up(node: &Host) -> bool {
+    metrics::get(&node.netns, "/metrics").is_ok_and(|(_, text)| {
+        metrics::samples(&text).any(|(name, value)| name.starts_with("phalanx_bfd_up") && value > 0.0)
+    })
+}
+
 /// Follows the manual's steps. FRR stands in for the speakers, which run it too.
 fn switch_from_metallb(cluster: &Cluster, router: &BgpRouter) {
     let speaker = |node: &Host| {
@@ -86,10 +92,12 @@ fn switch_from_metallb(cluster: &Cluster, router: &BgpRouter) {
 
     spread(&cluster.network.client, VIP, 10);
     let traffic = start_traffic(cluster, VIP, 100, 10);
-    for (speaker, remaining) in speakers.into_iter().zip((0..NODES).rev()) {
+    for (index, speaker) in speakers.into_iter().enumerate() {
         drop(speaker);
+        // BIRD may keep the speaker's BFD session until it expires, and then resets the member's BGP session.
+        eventually("the member's BFD session is up", || is_bfd_up(&cluster.network.nodes[index]));
         eventually("the member has the session", || {
-            from_speakers() == remaining && next_hops(cluster, VIP) == NODES
+            from_speakers() == NODES - 1 - index && next_hops(cluster, VIP) == NODES
         });
     }
     traffic.stop();

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use crate::client::{await_tcp, spread};
 use crate::disruption::{finish, start_traffic};
+use crate::members::has_positive_sample;
 use crate::workloads::{ECHO, assign, await_address, await_condition, create_service, deploy};
 
 const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1));
@@ -44,12 +45,6 @@ fn next_hops(cluster: &Cluster, vip: IpAddr) -> usize {
 
 fn await_next_hops(cluster: &Cluster, count: usize) {
     eventually(&format!("the router has {count} next hops"), || next_hops(cluster, VIP) == count);
-}
-
-fn is_bfd_up(node: &Host) -> bool {
-    metrics::get(&node.netns, "/metrics").is_ok_and(|(_, text)| {
-        metrics::samples(&text).any(|(name, value)| name.starts_with("phalanx_bfd_up") && value > 0.0)
-    })
 }
 
 /// Follows the manual's steps. FRR stands in for the speakers, which run it too.
@@ -95,7 +90,9 @@ fn switch_from_metallb(cluster: &Cluster, router: &BgpRouter) {
     for (index, speaker) in speakers.into_iter().enumerate() {
         drop(speaker);
         // BIRD may keep the speaker's BFD session until it expires, and then resets the member's BGP session.
-        eventually("the member's BFD session is up", || is_bfd_up(&cluster.network.nodes[index]));
+        eventually("the member's BFD session is up", || {
+            has_positive_sample(&cluster.network.nodes[index], "phalanx_bfd_up")
+        });
         eventually("the member has the session", || {
             from_speakers() == NODES - 1 - index && next_hops(cluster, VIP) == NODES
         });

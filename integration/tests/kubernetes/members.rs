@@ -183,6 +183,13 @@ fn drained_backends(node: &Host) -> usize {
         .count()
 }
 
+/// Returns whether the node's member exports a sample above zero whose name or labels contain `part`.
+pub(crate) fn has_positive_sample(node: &Host, part: &str) -> bool {
+    metrics::get(&node.netns, "/metrics").is_ok_and(|(_, text)| {
+        metrics::samples(&text).any(|(name, value)| name.contains(part) && value > 0.0)
+    })
+}
+
 fn metric(node: &Host, name: &str) -> usize {
     let (_, text) = metrics::get(&node.netns, "/metrics").unwrap();
     metrics::samples(&text).find(|(sample, _)| *sample == name).expect(name).1 as usize

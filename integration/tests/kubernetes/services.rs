@@ -3,7 +3,6 @@
 use std::net::{IpAddr, UdpSocket};
 use std::time::Instant;
 
-use phalanx::lab::metrics;
 use phalanx_integration::kubernetes::{
     API_PORT, Advertising, Cluster, NAMESPACE, Network, ProxyMode, eventually,
 };
@@ -14,6 +13,7 @@ use crate::addresses;
 use crate::client::{
     ask, ask_from, await_silence, await_spread, await_tcp, await_udp, provoke_reset, spread,
 };
+use crate::members::has_positive_sample;
 use crate::workloads::{self, ECHO, assert_members_had_no_faults, deploy, expose, service_path};
 
 #[test]
@@ -125,9 +125,7 @@ fn source_ranges_exclude_other_clients(cluster: &Cluster) {
     assert_eq!(ask(outside, (vip, ECHO).into(), SOON / 15), None);
     // kube-proxy would drop these packets too.
     eventually("a member has dropped the packets", || {
-        nodes.iter().filter_map(|node| metrics::get(&node.netns, "/metrics").ok()).any(|(_, text)| {
-            metrics::samples(&text).any(|(name, value)| name.contains("source_not_allowed") && value > 0.0)
-        })
+        nodes.iter().any(|node| has_positive_sample(node, "source_not_allowed"))
     });
     cluster.api.patch(&service_path("private"), &json!({"spec": only(outside.v4)}));
     await_tcp(outside, vip, ECHO);

@@ -209,7 +209,8 @@ impl Maps {
 
     /// Returns the entry of a flow that is not merely cached, and the kind of table that has it.
     pub(crate) fn entry(&self, key: &FlowKey) -> Option<(FlowEntry, Kind)> {
-        [Kind::Established, Kind::HalfOpen]
+        // The program may move the entry to the main table between the first two lookups.
+        [Kind::Established, Kind::HalfOpen, Kind::Established]
             .into_iter()
             .find_map(|kind| Some((self.table(kind, key).get(key).ok().flatten()?, kind)))
     }

@@ -20,6 +20,7 @@ use crate::abi::{
     REPLICATES_SYN, ROWS, SETTLED, SITE_MASK_SHIFT, SITE_SHIFT, SLOTS_PER_WORD, ServiceValue, backend_key,
     picks_key,
 };
+use crate::entry_lookup;
 use crate::flow_keys::{Aligned, in_map, of_words, opaque};
 use crate::flow_tables;
 use crate::half_open_table;
@@ -273,23 +274,20 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
 
     #[inline(always)]
     fn flow(&self, key: &FlowKey) -> Option<FlowEntry> {
-        let found = match if self.is_ruled_out(key) {
-            None
-        } else if FAST {
-            flow_tables::find(key.family, self.words)
-        } else {
-            flow_tables::find_in_map(key)
-        } {
-            Some(found) => found,
-            None if FAST => return None,
-            None => {
-                let (entry, _) = half_open_table::find(self.header, key)?;
-                return self.read(FoundIn::HalfOpen, entry);
-            }
-        };
-        if FAST {
-            self.found.set(Some(found));
+        if !FAST {
+            let (entry, found_in) = entry_lookup::find(
+                self.header,
+                key,
+                #[inline(always)]
+                || self.is_ruled_out(key),
+            )?;
+            return self.read(found_in, entry);
         }
+        if self.is_ruled_out(key) {
+            return None;
+        }
+        let found = flow_tables::find(key.family, self.words)?;
+        self.found.set(Some(found));
         // SAFETY: the kernel keeps the element's memory valid. Other CPUs may write individual fields concurrently.
         self.read(FoundIn::Flows, unsafe { *found })
     }

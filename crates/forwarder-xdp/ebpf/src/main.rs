@@ -21,6 +21,7 @@ mod abi;
 #[path = "../../src/backend_stats.rs"]
 mod backend_stats;
 mod decision_tables;
+mod entry_lookup;
 mod flow_keys;
 mod flow_tables;
 mod flow_updates;

@@ -7,7 +7,7 @@ use crate::abi::{Change, Header};
 use crate::flow_keys::{halves, in_map};
 use crate::maps::SOURCE_INDEX;
 use crate::stages::send::backend;
-use crate::{flow_tables, half_open_table};
+use crate::{entry_lookup, flow_tables};
 
 /// Carries out [`IS_INDEXED`](crate::abi::change::IS_INDEXED).
 #[inline(always)]
@@ -29,7 +29,7 @@ pub(crate) fn prune(header: &Header, plan: u32, change: &Change) -> bool {
     {
         return false;
     }
-    // The first lookup misses a record that another CPU is moving between the two tables.
+    // The first lookup misses a record that another CPU is replacing with a half-open one.
     if has_source(header, plan, change) {
         let _ = SOURCE_INDEX.insert(change.source(), &change.key, flow_tables::NO_EXIST);
         return false;
@@ -40,13 +40,7 @@ pub(crate) fn prune(header: &Header, plan: u32, change: &Change) -> bool {
 /// Whether the record of the change's flow has its source.
 #[inline(always)]
 fn has_source(header: &Header, plan: u32, change: &Change) -> bool {
-    let entry = if let Some(entry) = flow_tables::find_in_map(&change.key) {
-        // SAFETY: the kernel keeps the element's memory valid. Other CPUs may write individual fields concurrently.
-        unsafe { *entry }
-    } else {
-        let Some((entry, _)) = half_open_table::find(header, &change.key) else { return false };
-        entry
-    };
+    let Some((entry, _)) = entry_lookup::find(header, &change.key, || false) else { return false };
     let Some(backend) = backend(plan, entry.backend) else { return false };
     let source = change.source();
     number_of(entry.created_at) == source.number

@@ -6,6 +6,7 @@ mod many_backends;
 mod migration;
 mod nat;
 mod packets;
+mod promotion;
 mod service_options;
 mod slot_table;
 mod source_index;

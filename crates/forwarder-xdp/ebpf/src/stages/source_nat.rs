@@ -21,7 +21,7 @@ use crate::flow_keys::in_map;
 use crate::hook::Hook;
 use crate::maps::{SOURCE_INDEX, SOURCE_POOLS, SYNS, Work};
 use crate::packet_access::read;
-use crate::{flow_tables, half_open_table, services};
+use crate::{entry_lookup, flow_tables, services};
 
 /// Keeps these routes apart from those of NAT replies, whose presence in the cache says that the destination is a client.
 const CACHE_SCOPE: u32 = u32::MAX;
@@ -179,13 +179,8 @@ impl SourceTables for View<'_, false> {
         // that has this source.
         let Some(key) = (unsafe { SOURCE_INDEX.get(&claim.source) }) else { return false };
         claim.key = *key;
-        if let Some(entry) = flow_tables::find_in_map(&claim.key) {
-            // SAFETY: the kernel keeps the element's memory valid. Other CPUs may write individual fields concurrently.
-            claim.entry = unsafe { *entry };
-        } else {
-            let Some((entry, _)) = half_open_table::find(self.header, &claim.key) else { return false };
-            claim.entry = entry;
-        }
+        let Some((entry, _)) = entry_lookup::find(self.header, &claim.key, || false) else { return false };
+        claim.entry = entry;
         // The barrier lets the verifier merge the paths through the tables.
         black_box(claim);
         true

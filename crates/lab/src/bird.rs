@@ -181,10 +181,11 @@ fn routers(world: &World, site: usize) -> String {
             host.address(v6)
         );
     }
+    // These sessions carry the source prefixes, so a growing wait after each error would prolong repeated cuts.
     for other in (0..world.options.sites as usize).filter(|other| *other != site) {
         let _ = writeln!(
             text,
-            "protocol bgp site{0} {{ local {1} as 65000; neighbor {2} as 65000; bfd on; connect delay time 1; error wait time 1, 30; \
+            "protocol bgp site{0} {{ local {1} as 65000; neighbor {2} as 65000; bfd on; connect delay time 1; error wait time 1, 1; \
              {family} {{ import filter {{ ifname = \"site{0}\"; accept; }}; export where source = RTS_BGP; next hop self; }}; }}",
             other + 1,
             address(site),

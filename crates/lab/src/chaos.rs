@@ -31,9 +31,9 @@ pub struct ChaosSite {
 }
 
 impl ChaosSite {
-    /// Returns the number of a member's site.
-    const fn site_of(&self, member: u32) -> u32 {
-        (member - 1) % self.sites + 1
+    /// Returns the number of the site of a member or a backend.
+    const fn site_of(&self, host: u32) -> u32 {
+        (host - 1) % self.sites + 1
     }
 
     /// Returns true if chaos may end the member's process.
@@ -332,8 +332,7 @@ impl Schedule {
                     .then_some(Action::AddBackend(Some(number)))
             }
             Kind::DrainBackend if self.in_use() > 2 => {
-                let used: Vec<u32> = self.usable();
-                let number = self.rng.pick(&used)?;
+                let number = self.pick_dispensable_backend()?;
                 let mut unused = self.unused.clone();
                 unused.insert(number);
                 self.deviates_enough(&unused).then_some(Action::DrainBackend(number))
@@ -344,8 +343,7 @@ impl Schedule {
                     && self.failing.is_empty()
                     && self.services.check() == Some(OnFailure::Keep) =>
             {
-                let used: Vec<u32> = self.usable();
-                let number = self.rng.pick(&used)?;
+                let number = self.pick_dispensable_backend()?;
                 let failing = BTreeSet::from([number]);
                 (self.deviating(&self.unused, &failing) >= MIN_DEVIATING_SHARE)
                     .then_some(Action::FailBackend(Some(number)))
@@ -418,6 +416,17 @@ impl Schedule {
             _ => true,
         };
         is_harmless && self.services.after(change).is_ok()
+    }
+
+    /// Picks a backend to drain or fail. With BGP, a site without a usable backend withdraws the VIP, and a local site's
+    /// connections do not survive that route change.
+    fn pick_dispensable_backend(&mut self) -> Option<u32> {
+        let (site, usable) = (self.site, self.usable());
+        let number = self.rng.pick(&usable)?;
+        let is_last =
+            usable.iter().filter(|other| site.site_of(**other) == site.site_of(number)).count() == 1;
+        let moves_clients = is_last && site.has_local_sites && site.topology == Topology::Bgp;
+        (!moves_clients).then_some(number)
     }
 
     fn usable(&self) -> Vec<u32> {
@@ -724,6 +733,19 @@ mod tests {
                 sites.len() == 3 && !step.actions.iter().any(|action| matches!(action, Action::Reroute(..)))
             });
             assert_eq!(is_kept, has_local_sites);
+        }
+    }
+
+    #[test]
+    fn local_site_keeps_a_backend_only_with_bgp() {
+        for (topology, expected) in [(Topology::Bgp, true), (Topology::Routed, false)] {
+            let mut schedule = Schedule::new(1, ChaosSite { topology, has_local_sites: true, ..SITES });
+            let is_kept = (0..1000).all(|_| {
+                schedule.next();
+                schedule.usable().iter().map(|number| SITES.site_of(*number)).collect::<BTreeSet<_>>().len()
+                    == 3
+            });
+            assert_eq!(is_kept, expected, "{topology:?}");
         }
     }
 

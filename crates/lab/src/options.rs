@@ -12,7 +12,7 @@ use phalanx_forwarder::ForwarderKind;
 use super::action::{Action, Event};
 use super::draw::DrawnService;
 use super::services::Services;
-use super::topology::{INNER_MTU, OwnerSite, Topology};
+use super::topology::{INNER_MTU, OwnerSite, Topology, first_source, first_source_of_site};
 use super::{affinity, member};
 
 /// Longer than a busy machine may delay the other members' replies. A member that gave up and formed its own cluster
@@ -381,10 +381,16 @@ impl LabOptions {
         format!("{source}{}{affinity}{withdrawn}{}", self.service_lines, services.check_lines())
     }
 
-    /// Returns the line with the source prefix of method `snat`.
+    /// Returns the line with the source prefix of method `snat`. Each local site needs a prefix of its own.
     pub(crate) fn source_line(&self) -> String {
-        let first = crate::topology::first_source(self.ipv6, self.uses_bgp());
-        format!("source = \"{first}/{}\"\n", if self.ipv6 { 124 } else { 28 })
+        let prefix = |first| format!("\"{first}/{}\"", if self.ipv6 { 124 } else { 28 });
+        if !self.has_local_sites() {
+            return format!("source = {}\n", prefix(first_source(self.ipv6, self.uses_bgp())));
+        }
+        let entry =
+            |site| format!("{} = {}", member::site_name(site), prefix(first_source_of_site(self.ipv6, site)));
+        let entries: Vec<String> = (0..self.sites as usize).map(entry).collect();
+        format!("site_sources = {{ {} }}\n", entries.join(", "))
     }
 
     /// Turns the run into a chaos run, with idle and half-closed connections and with health checks.

@@ -81,10 +81,15 @@ pub(crate) const fn nat_gateway(v6: bool) -> IpAddr {
 /// members and backends.
 pub(crate) const fn first_source(v6: bool, is_routed: bool) -> IpAddr {
     match (is_routed, v6) {
-        (true, _) => vip_subnet(v6, 224),
+        (true, _) => first_source_of_site(v6, 0),
         (false, true) => IpAddr::V6(Ipv6Addr::new(0xfd00, 1, 0, 0, 0, 0, 0, 0xe0)),
         (false, false) => IpAddr::V4(Ipv4Addr::new(10, 0, 1, 224)),
     }
+}
+
+/// Returns the first of the 16 routed source addresses of the site with this index.
+pub(crate) const fn first_source_of_site(v6: bool, site: usize) -> IpAddr {
+    vip_subnet(v6, 224 - 16 * site as u8)
 }
 
 /// Returns one of the source addresses of clients that have many. They are in a benchmarking range (RFC 2544, RFC 5180).

@@ -62,16 +62,18 @@ fn chaos_with_both_forwarders_source_nat_and_least_connections_breaks_nothing() 
     });
 }
 
+fn local_sites(topology: Topology) -> LabOptions {
+    LabOptions { sites: 2, owner_site: OwnerSite::Local, ..chaos(topology) }
+}
+
 #[test]
 fn chaos_at_local_sites_breaks_nothing() {
-    let sites = LabOptions {
-        topology: Topology::Routed,
-        sites: 2,
-        owner_site: OwnerSite::Local,
-        members: 4,
-        ..site(CONNECTIONS, &[])
-    };
-    breaks_nothing(LabOptions { duration: Some(RUN), ..sites }.with_chaos(SEED));
+    breaks_nothing(local_sites(Topology::Routed));
+}
+
+#[test]
+fn chaos_at_local_sites_with_source_nat_breaks_nothing() {
+    breaks_nothing(LabOptions { method: Some(Method::Snat), ..local_sites(Topology::Bgp) });
 }
 
 #[test]

@@ -11,6 +11,7 @@ mod service_options;
 mod slot_table;
 mod source_index;
 mod tuple_filter;
+mod two_cpus;
 
 use std::collections::{HashMap, HashSet};
 use std::io::Read as _;
@@ -18,7 +19,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::ops::Range;
 use std::os::fd::AsRawFd as _;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use phalanx::lab::bpffs::Pins;
@@ -34,6 +35,8 @@ use phalanx_netlink::{Mac, Veth, merge_received, prepare_xdp_peer};
 use phalanx_testkit::conformance::frames::{OUR_MAC, frame};
 use phalanx_testkit::conformance::world::{OUR_ADDRESS, World, backends, ip};
 use socket2::{Domain, Socket, Type};
+
+use self::two_cpus::{Lockstep, run_on_two_cpus};
 
 /// XDP actions (`include/uapi/linux/bpf.h`).
 const XDP_DROP: u32 = 1;
@@ -300,50 +303,15 @@ fn full_half_open_set_evicts_its_oldest_flow() {
     assert_eq!(reported.backend, half_open(15).backend);
 }
 
-/// Runs both closures at once, each pinned to its own CPU so that the scheduler cannot serialize them.
-fn run_on_two_cpus(first: impl FnOnce() + Send, second: impl FnOnce() + Send) {
-    fn pin_to_cpu(cpu: usize) {
-        // SAFETY: all-zero is a valid `cpu_set_t`, and `set` outlives the calls.
-        let result = unsafe {
-            let mut set: libc::cpu_set_t = std::mem::zeroed();
-            libc::CPU_SET(cpu, &mut set);
-            libc::sched_setaffinity(0, size_of_val(&set), &raw const set)
-        };
-        assert_eq!(result, 0, "this test needs two CPUs: {}", std::io::Error::last_os_error());
-    }
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            pin_to_cpu(0);
-            first();
-        });
-        scope.spawn(|| {
-            pin_to_cpu(1);
-            second();
-        });
-    });
-}
-
 #[test]
 fn syn_seen_on_two_cpus_at_once_is_recorded_once() {
-    // Limit the time, because on a busy machine each thread may wait long for the other.
     const TIME: Duration = Duration::from_secs(4);
     const FLOWS: u32 = 40_000;
     let site = start(TableLimits { flows: 1024, half_open: 1 << 19, ..TableLimits::default() });
     site.forwarder.set_next_hops(World::default().next_hops(site.interface));
-    let arrived = [AtomicU32::new(0), AtomicU32::new(0)];
-    let start = Instant::now();
-    let run = |own: usize| {
-        site.process((0..FLOWS).map_while(|number| {
-            let frame = syn(number);
-            // Both threads process each SYN at the same moment.
-            arrived[own].store(number + 1, Ordering::SeqCst);
-            while arrived[1 - own].load(Ordering::SeqCst) <= number {
-                if start.elapsed() > TIME {
-                    return None;
-                }
-            }
-            Some(frame)
-        }));
+    let lockstep = Lockstep::until(Instant::now() + TIME);
+    let run = |thread: usize| {
+        site.process((0..FLOWS).map(syn).take_while(|_| lockstep.wait(thread)));
     };
     run_on_two_cpus(|| run(0), || run(1));
     let mut records = HashMap::<FlowKey, u32>::new();

@@ -2,7 +2,6 @@
 //! lone member that missed it would reset the connection.
 
 use std::collections::HashSet;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use phalanx_flow::decide::Outcome;
@@ -12,7 +11,8 @@ use phalanx_forwarder::{FlowTable as _, Forwarder as _, PlanBackend};
 use phalanx_testkit::conformance::frames::frame;
 use phalanx_testkit::conformance::world::{World, ip};
 
-use super::{VethForwarder, ack, half_open, run_on_two_cpus, start};
+use super::two_cpus::{Lockstep, run_on_two_cpus};
+use super::{VethForwarder, ack, half_open, start};
 
 const BACKEND: &str = "10.0.1.1";
 const FLOWS: u32 = 1000;
@@ -55,20 +55,19 @@ fn receive(site: &VethForwarder, frame: &[u8]) {
 fn read_during_promotions(read: impl Fn(&VethForwarder, &Handshake) + Sync) -> VethForwarder {
     let (site, handshakes) = lone_member();
     let records: Vec<Record> = handshakes.iter().map(|handshake| handshake.record).collect();
-    let start = Instant::now();
-    while start.elapsed() < TIME {
+    let deadline = Instant::now() + TIME;
+    while Instant::now() < deadline {
         for record in &records {
             site.forwarder.remove(&record.key, record.created_at, Duration::ZERO);
         }
         site.forwarder.upsert(&records);
-        let arrived = [AtomicU32::new(0), AtomicU32::new(0)];
-        let run = |own: usize, step: &(dyn Fn(&Handshake) + Sync)| {
+        let lockstep = Lockstep::until(deadline);
+        let run = |thread: usize, step: &(dyn Fn(&Handshake) + Sync)| {
             let in_lockstep = || {
                 for (number, handshake) in (1..).zip(&handshakes) {
-                    arrived[own].store(number, Ordering::SeqCst);
-                    while arrived[1 - own].load(Ordering::SeqCst) < number && start.elapsed() < TIME {}
+                    lockstep.wait(thread);
                     // A varying delay lets the reader meet each phase of the move.
-                    let due = Instant::now() + Duration::from_nanos(u64::from(number) * 4 * own as u64);
+                    let due = Instant::now() + Duration::from_nanos(number * 4 * thread as u64);
                     while Instant::now() < due {}
                     step(handshake);
                 }

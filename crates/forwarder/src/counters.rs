@@ -12,7 +12,7 @@ pub enum Drop {
     /// its port.
     NoService = 0,
     /// The service has no backends, or all are drained or have weight 0. Or source NAT has no free source.
-    /// Or the connection has no record, and may be from a site that has just failed.
+    /// Or the connection has no record, and a suspected member may have chosen its backend.
     NoBackend,
     /// The packet is for a VIP, but is neither TCP nor UDP.
     Protocol,

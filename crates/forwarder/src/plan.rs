@@ -182,7 +182,7 @@ pub struct PlanService {
     pub slots: Arc<Slots>,
     /// The hash slots by which a lost member picked backends: `slots` when that member was last reachable, if it has
     /// changed since, or the slots of a lost site. Connections without a record use them. They are empty while it is
-    /// unknown whether a site is lost.
+    /// unknown which backends a suspected member has chosen.
     pub earlier: Option<Arc<Slots>>,
     /// The hash slots whose backend is changing or has just changed. Their new flows are replicated at once.
     pub remapped: Option<Arc<SlotSet>>,

@@ -66,9 +66,7 @@ fn clients_resume_before_the_confirmation() {
     site.file.profile = "wan";
     // A handover lasts for the linger time. While it does, a segment without a record may wait for a previous holder.
     site.spawn_all(&site.service("web", 80, "linger = \"1s\""));
-    until("the cluster has formed, and its handover is complete", || {
-        site.ids().all(|member| has_completed_handover(&site, member))
-    });
+    site.until_handover_is_complete();
     let connections: Vec<_> = (0..2).flat_map(|_| site.connect(80)).collect();
     let before = answers(&connections);
 
@@ -86,14 +84,6 @@ fn clients_resume_before_the_confirmation() {
     until("the survivors have hashed connections without a record", || {
         SURVIVORS.iter().any(|member| site.metric(*member, "phalanx_recovered_total", "") > 0.0)
     });
-}
-
-/// Returns true if a member sees all others as active, and has completed a handover since its view last changed.
-fn has_completed_handover(site: &Site, member: u32) -> bool {
-    let view = site.ask(member, "/v1/members");
-    let active = view["members"].as_array().into_iter().flatten().filter(|peer| peer["state"] == "active");
-    let log = site.log(member);
-    active.count() == site.ids().count() && log.rfind("handover complete") > log.rfind("cluster view changed")
 }
 
 /// The last member restarts the timers of closed connections, because they may be only half-closed.

@@ -86,6 +86,7 @@ fn service() -> Service {
         previous: None,
         gateway: None,
         interface: None,
+        is_on_members: false,
         has_one_active: false,
         retries: 2,
         logs_connections: false,

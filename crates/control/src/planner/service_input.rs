@@ -22,6 +22,8 @@ pub struct Service {
     pub gateway: Option<IpAddr>,
     /// The interface that the service names for its VIP.
     pub interface: Option<String>,
+    /// The backends are the members' own servers (`backends = "members"`).
+    pub is_on_members: bool,
     /// Only one member's server takes new flows (`active = "one"`).
     pub has_one_active: bool,
     /// The time for which a client's hash slot stays pinned after its last flow.

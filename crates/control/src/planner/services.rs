@@ -297,6 +297,15 @@ impl ServicePlan {
         listed.chain(self.removed().map(|id| (id, Admission::Failed))).collect()
     }
 
+    /// Whether a suspected member may have chosen other backends for TCP than this member would guess. Its site may prefer
+    /// other backends. Or it is only partitioned, and avoids the servers of the members that it suspects.
+    fn suspect_may_hash_differently(&self, all: &Services, suspects: &[IpAddr]) -> bool {
+        let config = &self.config;
+        let has_suspected_server = || config.backends.iter().any(|server| suspects.contains(&server.ip()));
+        all.is_site_partly_suspected && self.preferences.differ_by_site()
+            || config.protocol == TCP && config.is_on_members && has_suspected_server()
+    }
+
     /// The service in the forwarder's format.
     fn to_plan(
         &self,
@@ -309,7 +318,7 @@ impl ServicePlan {
         // An unknown datagram usually starts a flow, which must not reach the server that was active earlier.
         let starts_on_active = config.has_one_active && config.protocol != TCP;
         let last_contact = all.last_contact.map(|(at, _)| at).filter(|_| !starts_on_active);
-        let no_guess = (all.is_site_partly_suspected && self.preferences.differ_by_site()).then(no_slots);
+        let no_guess = self.suspect_may_hash_differently(all, suspects).then(no_slots);
         let earlier = self.takeover.as_ref().or(no_guess.as_ref()).or(self.lost_slots.as_ref());
         // The handshakes that the latest missing member could not replicate come first. They used its own table.
         let earlier =

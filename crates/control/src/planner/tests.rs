@@ -377,6 +377,7 @@ pub(super) fn service(backends: &[u8]) -> Service {
         previous: None,
         gateway: None,
         interface: None,
+        is_on_members: false,
         has_one_active: false,
         retries: 2,
         logs_connections: false,
@@ -535,6 +536,30 @@ fn unknown_datagram_never_goes_to_the_formerly_active_server() {
         planner.note_missing(start() + Duration::from_secs(10), true, None);
         planner.set_usable(0, &ranked(&service(&[2])), start() + Duration::from_secs(13));
         assert_eq!(planner.plan().services[0].earlier.is_some(), has_earlier, "{protocol} {has_one_active}");
+    }
+}
+
+#[test]
+fn no_server_is_guessed_while_a_member_with_one_is_suspected() {
+    for (name, protocol, is_on_members, suspect, waits) in [
+        ("the suspect runs a server", TCP, true, Some(2), true),
+        ("the suspect runs none", TCP, true, Some(3), false),
+        ("no member is suspected", TCP, true, None, false),
+        ("a suspicion leaves a listed backend in use", TCP, false, Some(2), false),
+        ("an unknown datagram usually starts a flow", UDP, true, Some(2), false),
+    ] {
+        let mut planner = of_three();
+        let backends = [1, 2].map(|id| BackendId::new(active(id).address.ip(), Method::L2, 0)).into();
+        let mut pair = Service { is_on_members, backends, ..service(&[]) };
+        pair.protocol = protocol;
+        planner.set_services(std::slice::from_ref(&pair));
+        planner.set_usable(0, &ranked(&pair), start());
+        let liveness = |id| if suspect == Some(id) { Liveness::Suspect } else { Liveness::Alive };
+        let members = (1..=3).map(|id| member(id, 1, MemberState::Active, liveness(id)));
+        planner.rows.set_view(&view(1, members.collect()), true).unwrap();
+        let planned = &planner.plan().services[0];
+        assert_eq!(planned.earlier.as_ref().is_some_and(|slots| slots.is_empty()), waits, "{name}");
+        assert!(!planned.slots.is_empty(), "{name}: new connections still get a server");
     }
 }
 

@@ -298,6 +298,7 @@ pub(super) fn services(settings: &Settings, node: &Node) -> Vec<Service> {
             previous: None,
             gateway: None,
             interface: None,
+            is_on_members: false,
             has_one_active: false,
             retries: 2,
             logs_connections: false,

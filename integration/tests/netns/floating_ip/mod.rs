@@ -5,6 +5,7 @@ mod firewall;
 pub(crate) mod haproxy;
 mod hooks;
 mod imported;
+mod partitions;
 mod scripts;
 mod servers;
 
@@ -39,6 +40,8 @@ struct Pair {
     daemons: Daemons,
     /// Further lines of `[forwarder]`.
     forwarder_lines: &'static str,
+    /// The value of `cluster.profile`.
+    profile: &'static str,
     network: Network,
 }
 
@@ -62,7 +65,7 @@ impl Pair {
         let network = Network::build(MEMBERS.len() as u32);
         let daemons =
             Daemons::new(network.members.clone(), &program(), SiteDirectory::temporary().with_pins());
-        Self { daemons, forwarder_lines: "", network }
+        Self { daemons, forwarder_lines: "", profile: "lan", network }
     }
 
     fn host(&self, id: u32) -> &Netns {
@@ -74,8 +77,9 @@ impl Pair {
         let [one, two] = MEMBERS.map(|id| Family::V4.member(id));
         let text = format!(
             "[member]\nname = \"lb{id}\"\nseeds = [\"1@{one}\", \"2@{two}\"]\nanswer_arp = true\n\
-             [cluster]\nname = \"pair\"\nkey_file = \"cluster.key\"\nhash_seed = \"{HASH_SEED}\"\n\
+             [cluster]\nname = \"pair\"\nkey_file = \"cluster.key\"\nhash_seed = \"{HASH_SEED}\"\nprofile = \"{}\"\n\
              [forwarder]\nkind = \"{}\"\nmax_flows = 16384\npin_dir = \"{}\"\n{}\n[admin]\nlisten = \"{}\"\n{sections}",
+            self.profile,
             forwarder().as_str(),
             self.directory.pin_dir(id).display(),
             self.forwarder_lines,

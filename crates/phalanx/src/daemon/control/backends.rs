@@ -54,6 +54,7 @@ pub(crate) fn planned(config: &Config, services: &EffectiveServices) -> Vec<Serv
         previous: service.previous_id(),
         gateway: service.gateway,
         interface: service.interface.clone(),
+        is_on_members: service.on_members.is_some(),
         has_one_active: service.on_members.as_ref().is_some_and(|own| own.active == Active::One),
         affinity_timeout: service.affinity_timeout,
         retries: service.retries_in_force(),

@@ -1,0 +1,51 @@
+//! A brief partition between the members, in which each uses its own server and clients reach both.
+
+use super::*;
+
+fn set_partitioned(pair: &Pair, is_partitioned: bool) {
+    let state = if is_partitioned { "on" } else { "off" };
+    for port in ["port1-11", "port1-12"] {
+        ip(&pair.network.switch, &format!("link set {port} type bridge_slave isolated {state}"));
+    }
+}
+
+fn route_vips(pair: &Pair, id: u32) {
+    FAMILIES.into_iter().for_each(|family| pair.network.route_vip(family, id));
+}
+
+/// Opens connections through member 2 during the partition. Their next requests enter at member 1, which has no records.
+fn connections_change_sides(lines: &str) {
+    // This profile leaves 6 s between a suspicion and its confirmation.
+    let mut pair = Pair { profile: "wan", ..Pair::new() };
+    let _servers = pair.servers();
+    pair.start(&services(&format!("{lines}\nlinger = \"1s\"\n{TCP_CHECK}")));
+    // During a handover, a segment without a record would wait for the previous holders.
+    pair.until_handover_is_complete();
+    route_vips(&pair, 2);
+
+    set_partitioned(&pair, true);
+    until("each member avoids the other's server", || {
+        MEMBERS.into_iter().all(|id| pair.log(id).matches("backend unhealthy").count() >= FAMILIES.len())
+    });
+    until_served_by(&pair.network.client, &[2]);
+    let connections = open(&pair.network.client);
+    route_vips(&pair, 1);
+    for mut stream in connections.iter().map(|(stream, _)| stream) {
+        stream.write_all(&[0]).unwrap();
+    }
+    // Member 1 must not guess a server within this time.
+    std::thread::sleep(Duration::from_millis(300));
+    set_partitioned(&pair, false);
+
+    assert_unbroken(&connections);
+}
+
+#[test]
+fn connections_that_open_during_a_suspicion_survive() {
+    connections_change_sides("");
+}
+
+#[test]
+fn connections_that_a_standby_takes_during_a_suspicion_survive() {
+    connections_change_sides("active = \"one\"\npriority = { lb1 = 150, lb2 = 100 }");
+}

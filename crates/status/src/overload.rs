@@ -12,17 +12,20 @@ const BEHIND_FOR: Duration = Duration::from_secs(1);
 pub struct OverloadMonitor {
     reporter: Reporter,
     behind_at: Option<Instant>,
+    /// The number of peers at the last sample.
+    peers: usize,
 }
 
 impl OverloadMonitor {
     /// Creates a monitor that has seen no backlog.
     pub fn new(problems: &Problems) -> Self {
-        Self { reporter: problems.reporter(), behind_at: None }
+        Self { reporter: problems.reporter(), behind_at: None, peers: 0 }
     }
 
     /// Returns whether replication is or just was behind. A silent peer is another cause than overload, and has its own
-    /// problem.
-    pub fn update(&mut self, now: Instant, is_behind: bool, is_peer_silent: bool) -> bool {
+    /// problem. So is the loss or return of a peer, so only a backlog with the same number of `peers` counts as lasting.
+    pub fn update(&mut self, now: Instant, is_behind: bool, peers: usize, is_peer_silent: bool) -> bool {
+        let has_other_cause = std::mem::replace(&mut self.peers, peers) != peers || is_peer_silent;
         if is_behind {
             self.behind_at = Some(now);
         }
@@ -31,7 +34,7 @@ impl OverloadMonitor {
                       members can replicate them; if this lasts, add members or CPUs";
         let overload =
             || condition!(Code::ReplicationBehind, Severity::Warning, "replication is behind", detail);
-        self.reporter.report(now, (is_behind && !is_peer_silent).then(overload));
+        self.reporter.report(now, (is_behind && !has_other_cause).then(overload));
         is_behind
     }
 }
@@ -40,14 +43,17 @@ impl OverloadMonitor {
 mod tests {
     use super::*;
 
-    /// Returns, for samples half a second apart, whether replication counts as behind and whether that is reported.
+    /// Returns, for samples half a second apart, whether replication counts as behind and whether that is reported. A
+    /// sample has a backlog unless it is `.`, and `-` lacks a peer.
     fn run(samples: &str, is_peer_silent: bool) -> (String, String) {
         let problems = Problems::default();
         let now = Instant::now();
         let mut overload = OverloadMonitor::new(&problems);
         let mark = |is_set| if is_set { 'x' } else { '.' };
         let step = |(index, sample)| {
-            let is_behind = overload.update(now + BEHIND_FOR * index / 2, sample == 'x', is_peer_silent);
+            let peers = if sample == '-' { 1 } else { 2 };
+            let is_behind =
+                overload.update(now + BEHIND_FOR * index / 2, sample != '.', peers, is_peer_silent);
             (mark(is_behind), mark(!problems.of(Severity::Warning).is_empty()))
         };
         (0..).zip(samples.chars()).map(step).unzip()
@@ -58,5 +64,11 @@ mod tests {
         assert_eq!(run(".xxx.xxxx...", false), (".xxxxxxxxx..".to_owned(), ".......xxx..".to_owned()));
         assert_eq!(run(".xxx.xxxx...", true), (".xxxxxxxxx..".to_owned(), "............".to_owned()));
         assert_eq!(run(".xxx........", false).1, "............");
+    }
+
+    #[test]
+    fn backlogs_before_and_after_a_partition_do_not_add_up() {
+        assert_eq!(run(".xxx--xxx...", false), (".xxxxxxxxx..".to_owned(), "............".to_owned()));
+        assert_eq!(run(".x----------", false).1, ".........xxx");
     }
 }

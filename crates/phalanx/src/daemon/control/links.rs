@@ -58,6 +58,11 @@ impl Links {
         self.expected.iter().filter(|peer| !self.open.contains_key(peer)).copied()
     }
 
+    /// The number of peers that should have a link.
+    pub(super) fn peer_count(&self) -> usize {
+        self.expected.len()
+    }
+
     /// Returns true if a peer has no link, or does not acknowledge anything on it.
     pub(super) fn is_any_silent(&self, now: Instant, core: &Control) -> bool {
         self.expected.iter().any(|peer| {

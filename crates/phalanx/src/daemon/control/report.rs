@@ -67,7 +67,7 @@ impl Monitors {
 
     /// Returns true while replication is behind.
     pub(super) fn check_load(&mut self, now: Instant, core: &Control, links: &Links) -> bool {
-        self.overload.update(now, core.is_behind(now), links.is_any_silent(now, core))
+        self.overload.update(now, core.is_behind(now), links.peer_count(), links.is_any_silent(now, core))
     }
 
     /// Reports the services whose hash slots are mostly pinned, and the backends that are running out of sources.

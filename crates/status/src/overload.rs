@@ -23,7 +23,7 @@ impl OverloadMonitor {
     }
 
     /// Returns whether replication is or just was behind. A silent peer is another cause than overload, and has its own
-    /// problem. So is the loss or return of a peer, so only a backlog with the same number of `peers` counts as lasting.
+    /// problem. A peer's loss or return causes a backlog too, so the monitor restarts its timer when `peers` changes.
     pub fn update(&mut self, now: Instant, is_behind: bool, peers: usize, is_peer_silent: bool) -> bool {
         let has_other_cause = std::mem::replace(&mut self.peers, peers) != peers || is_peer_silent;
         if is_behind {

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use phalanx_flow::decide::{DropReason, Outcome, Tables as _};
+use phalanx_flow::decide::{Began, DropReason, Outcome, Tables as _};
 use phalanx_flow::entry::site_of;
 use phalanx_flow::key::TCP;
 use phalanx_flow::member::Liveness;
@@ -129,6 +129,8 @@ fn describe_action(
         id(index).map_or_else(|| "an unknown backend".to_owned(), |id| BackendKey::of(&id).to_string())
     };
     let member = |slot: MemberSlot| named(reading.plan.member(slot).map_or(MemberId(0), |member| member.id));
+    let has_backend =
+        || reading.hashed_choice(decision.service, decision.slot, Began::Now).backend != BackendIndex::NONE;
     match (decision.verdict, decision.outcome) {
         (Verdict::Forward(to), Outcome::Hit) => {
             format!("this member has the flow's record and forwards its packets to {}", backend(to))
@@ -168,6 +170,9 @@ fn describe_action(
         }
         (Verdict::Drop(reason), _) => match reason {
             DropReason::NoService => "no service on this VIP uses this port: packets are dropped",
+            DropReason::NoBackend if has_backend() => {
+                "this member has no record, and a suspected member may have chosen the backend: packets are dropped"
+            }
             DropReason::NoBackend => "the service has no usable backend: packets are dropped or refused",
             DropReason::Protocol => "no service on this VIP uses this protocol: packets are dropped",
             DropReason::SourceNotAllowed => "the client is not in the service's allowed_sources: packets are dropped",
@@ -197,7 +202,7 @@ mod tests {
 
     use phalanx_flow::{FlowEntry, FlowFlags, Row, RowFunction};
     use phalanx_forwarder::engine::CompiledPlan;
-    use phalanx_forwarder::{NatReply, ServiceKey};
+    use phalanx_forwarder::{NatReply, ServiceKey, Slots};
     use phalanx_testkit::conformance::world::{World, backends, key};
 
     use super::*;
@@ -344,6 +349,18 @@ mod tests {
         let text = describe(&alone, &key(FLOW), false, Some(backends()[5]));
         assert!(text.ends_with(expected), "{text}");
         assert!(!describe(&alone, &key(FLOW), false, None).contains("previous"));
+    }
+
+    #[test]
+    fn drop_during_a_suspicion_is_not_blamed_on_the_backends() {
+        let alone = World { row: vec![1], ..World::default() };
+        let mut plan = alone.plan();
+        for service in &mut plan.services {
+            service.earlier = Some(Arc::new(Slots::all(BackendIndex::NONE)));
+        }
+        let plan = Arc::new(CompiledPlan::new(plan).expect("a plan"));
+        let text = describe(&FlowSnapshot { plan, ..reading(&alone) }, &key(FLOW), true, None);
+        assert!(text.contains("a suspected member may have chosen the backend"), "{text}");
     }
 
     #[test]

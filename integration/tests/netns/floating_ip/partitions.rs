@@ -9,10 +9,6 @@ fn set_partitioned(pair: &Pair, is_partitioned: bool) {
     }
 }
 
-fn route_vips(pair: &Pair, id: u32) {
-    FAMILIES.into_iter().for_each(|family| pair.network.route_vip(family, id));
-}
-
 /// Opens connections through member 2 during the partition. Their next requests enter at member 1, which has no records.
 fn connections_change_sides(lines: &str) {
     // This profile leaves 6 s between a suspicion and its confirmation.
@@ -21,15 +17,16 @@ fn connections_change_sides(lines: &str) {
     pair.start(&services(&format!("{lines}\nlinger = \"1s\"\n{TCP_CHECK}")));
     // During a handover, a segment without a record would wait for the previous holders.
     pair.until_handover_is_complete();
-    route_vips(&pair, 2);
+    pair.network.route_vips(2);
 
     set_partitioned(&pair, true);
-    until("each member avoids the other's server", || {
-        MEMBERS.into_iter().all(|id| pair.log(id).matches("backend unhealthy").count() >= FAMILIES.len())
-    });
+    for service in 0..FAMILIES.len() {
+        pair.until_health(1, service, ["healthy", "unhealthy"]);
+        pair.until_health(2, service, ["unhealthy", "healthy"]);
+    }
     until_served_by(&pair.network.client, &[2]);
     let connections = open(&pair.network.client);
-    route_vips(&pair, 1);
+    pair.network.route_vips(1);
     for mut stream in connections.iter().map(|(stream, _)| stream) {
         stream.write_all(&[0]).unwrap();
     }

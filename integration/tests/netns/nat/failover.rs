@@ -47,7 +47,7 @@ fn connections_survive_the_gateway_and_their_backend() {
         let holder = site.split_directions(family);
         // The previous holder may have announced last, before it learned of the election. The holder repeats its own.
         until("the backend uses the elected member", || site.network.gateway_member(family) == Some(holder));
-        FAMILIES.into_iter().for_each(|family| site.network.route_vip(family, other(holder)));
+        site.network.route_vips(other(holder));
         site.kill(holder);
         until("the gateways move", || {
             assert_alive("the gateway's member is killed");

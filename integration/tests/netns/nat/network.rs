@@ -153,6 +153,11 @@ impl Network {
         }
     }
 
+    /// Calls [`Self::route_vip`] for both families.
+    pub(crate) fn route_vips(&self, member: u32) {
+        FAMILIES.into_iter().for_each(|family| self.route_vip(family, member));
+    }
+
     /// Returns the member to which the near backend sends its replies.
     pub(crate) fn gateway_member(&self, family: Family) -> Option<u32> {
         let entry = ip(&self.near, &format!("neighbour show {}", family.gateway()));

@@ -38,6 +38,18 @@ pub enum Vote {
     Abstain,
 }
 
+/// When a member that has lost all its peers decides about a backend by itself. Its checks may have failed because it is
+/// cut off, and packets can reach it again before its peers do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LoneDecision {
+    /// It does not wait.
+    AtOnce,
+    /// It waits as for a peer that does not reply.
+    AfterWaiting,
+    /// It is probably cut off, so the wait has not begun.
+    NotYet,
+}
+
 /// The peers' agreement on each backend that this member would reset.
 #[derive(Debug, Default)]
 pub struct ResetAgreement {
@@ -95,16 +107,42 @@ impl ResetAgreement {
     /// Handles the replies of all queried peers, which have one vote for each backend of the query. Returns the backends
     /// whose agreement began or ended.
     pub fn handle_replies(&mut self, now: Instant, replies: &Replies<Vec<Vote>>) -> Vec<ServiceBackend> {
+        self.end_query(|index, _, entry| {
+            replies.iter().all(|(_, reply)| match reply {
+                Ok(votes) => matches!(votes.get(index), Some(Vote::Unhealthy | Vote::Abstain)),
+                Err(NoReply::Unsupported) => true,
+                Err(NoReply::Silent(_)) => now >= entry.since + PATIENCE,
+            })
+        })
+    }
+
+    /// Replaces [`Self::handle_replies`] if this member has peers, but all are suspected or down.
+    pub fn handle_lost_voters(
+        &mut self,
+        now: Instant,
+        decision: impl Fn(&ServiceBackend) -> LoneDecision,
+    ) -> Vec<ServiceBackend> {
+        self.end_query(|_, backend, entry| match decision(backend) {
+            LoneDecision::AtOnce => true,
+            LoneDecision::AfterWaiting => now >= entry.since + PATIENCE,
+            LoneDecision::NotYet => {
+                entry.since = now;
+                false
+            }
+        })
+    }
+
+    /// Calls `agrees` with each backend of the query and its index. Returns those whose agreement began or ended.
+    fn end_query(
+        &mut self,
+        agrees: impl Fn(usize, &ServiceBackend, &mut Entry) -> bool,
+    ) -> Vec<ServiceBackend> {
         let mut changed = Vec::new();
         for (index, backend) in self.pending.take().into_iter().flatten().enumerate() {
             // Replies to a query from before the backend's latest failure do not count.
             let entry = self.backends.get_mut(&backend).filter(|entry| Some(entry.since) <= self.queried_at);
             let Some(entry) = entry else { continue };
-            let is_agreed = replies.iter().all(|(_, reply)| match reply {
-                Ok(votes) => matches!(votes.get(index), Some(Vote::Unhealthy | Vote::Abstain)),
-                Err(NoReply::Unsupported) => true,
-                Err(NoReply::Silent(_)) => now >= entry.since + PATIENCE,
-            });
+            let is_agreed = agrees(index, &backend, entry);
             if std::mem::replace(&mut entry.is_agreed, is_agreed) != is_agreed {
                 changed.push(backend);
             }
@@ -190,6 +228,28 @@ mod tests {
         assert!(agreement.handle_new_voter(healed) && !agreement.is_agreed(&backend(1)));
         assert!(!ask(&mut agreement, healed, &[Err(NoReply::Silent(String::new()))]));
         assert!(ask(&mut agreement, healed + FAST_INTERVAL, &[vote(Vote::Unhealthy)]));
+    }
+
+    #[test]
+    fn member_that_has_lost_its_peers_waits_from_the_end_of_its_isolation() {
+        // One query per second: `!` decides at once, `w` after waiting, and `-` not yet.
+        for (decisions, expected) in
+            [("!!", "xx"), ("wwwww", "...xx"), ("-----www", ".......x"), ("wwww-www", "...x...x")]
+        {
+            let start = crate::test_epoch();
+            let mut agreement = failed(start);
+            let step = |(second, decision)| {
+                let now = start + SLOW_INTERVAL * second;
+                agreement.poll_query(now).expect("a query is due");
+                agreement.handle_lost_voters(now, |_| match decision {
+                    '!' => LoneDecision::AtOnce,
+                    'w' => LoneDecision::AfterWaiting,
+                    _ => LoneDecision::NotYet,
+                });
+                if agreement.is_agreed(&backend(1)) { 'x' } else { '.' }
+            };
+            assert_eq!((0..).zip(decisions.chars()).map(step).collect::<String>(), expected, "{decisions}");
+        }
     }
 
     #[test]

@@ -61,6 +61,8 @@ pub struct BackendCheck {
     pub last_success_at: Option<Instant>,
     /// The end of the first failed check since the last success. `None` while checks succeed.
     pub failing_since: Option<Instant>,
+    /// The latest check failed without a reply from the backend.
+    pub is_silent: bool,
     /// When the backend became unhealthy. `None` in the other states.
     pub down_since: Option<SystemTime>,
     /// The duration of the last check that had a result.
@@ -82,6 +84,7 @@ impl BackendCheck {
             last_bad: String::new(),
             last_success_at: None,
             failing_since: None,
+            is_silent: false,
             down_since: None,
             last_duration: None,
             tracker,
@@ -135,6 +138,7 @@ impl BackendCheck {
                 if bad.is_negative_reply() { Event::Rejected } else { Event::TimedOut }
             }
         };
+        self.is_silent = event == Event::TimedOut;
         self.advance(event, thresholds)
     }
 

@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use phalanx::lab::fault_injection::{LinkFault, v4_addresses};
 use phalanx_integration::{FLOWS, SOON, Site, answers, udp_answers, until};
 
 const PORT: u16 = 5432;
@@ -114,6 +115,42 @@ fn service_that_fails_open_keeps_its_connections_and_reaches_the_replica() {
     until_all(&site, "fail_open", true);
     assert!(answers(&site.connect(PORT)).contains(&Some(1)));
     assert_eq!(answers(&connections), [Some(0); FLOWS]);
+}
+
+#[test]
+fn member_that_returns_from_isolation_resets_nothing_before_it_finds_its_peer() {
+    let mut site = site(2, false);
+    let check = "kind = \"tcp\"\ninterval = \"300ms\"\ntimeout = \"300ms\"\nrise = 4\non_failure = \"reset\"";
+    site.start(&site.service("tcp", PORT, &format!("all_down = \"refuse\"\n[service.health]\n{check}")));
+    site.route(&[1]);
+    let connections = site.connect(PORT);
+    let before = answers(&connections);
+    assert!(before.iter().all(Option::is_some));
+    site.until_settled();
+
+    let (mut switch, port) = (site.world.router.netlink().expect("netlink"), site.host(2).port);
+    LinkFault::Cut.begin(&mut switch, port).expect("a filter");
+    site.until_health(2, 0, ["unhealthy"; 2]);
+    // The isolation outlasts the wait for a silent peer.
+    std::thread::sleep(Duration::from_secs(8));
+
+    let split = LinkFault::Split(v4_addresses([site.host(1).v4].into_iter()));
+    split.begin(&mut switch, port).expect("a filter");
+    site.route(&[2]);
+    LinkFault::Cut.end(&mut switch, port).expect("a filter");
+    assert_eq!(answers(&connections), before);
+}
+
+#[test]
+fn survivor_of_a_pair_still_resets_the_clients_of_a_demoted_primary() {
+    let mut site = site(2, false);
+    site.start(&services(&site, "all_down = \"refuse\"", "", &format!("{QUICK}\non_failure = \"reset\"")));
+    site.kill(2);
+    site.converge();
+    let connections = site.connect(PORT);
+    assert_eq!(answers(&connections), [Some(0); FLOWS]);
+    set_primary(&site, 0, false);
+    until("the connections are reset", || answers(&connections) == [None; FLOWS]);
 }
 
 #[test]

@@ -8,9 +8,9 @@ use phalanx_config::{Protocol, ServiceSpec};
 use phalanx_control::FailedBackends;
 use phalanx_control::overrides::{OverrideRequest, Overrides};
 use phalanx_control::peer_replies::Replies;
-use phalanx_control::reset_agreement::{ResetAgreement, ServiceBackend, Vote};
+use phalanx_control::reset_agreement::{LoneDecision, ResetAgreement, ServiceBackend, Vote};
 use phalanx_flow::MemberId;
-use phalanx_forwarder::BackendKey;
+use phalanx_forwarder::{BackendKey, ServiceKey};
 use phalanx_health::{BackendCheck, HealthTable};
 
 use crate::daemon::policy::eviction::{Evidence, Ground, overdue};
@@ -49,7 +49,26 @@ impl Resets {
         names: &Overrides,
     ) -> bool {
         let changed = self.agreement.handle_replies(now, replies);
-        for backend @ (key, address) in &changed {
+        self.log_changes(&changed, names);
+        !changed.is_empty()
+    }
+
+    /// See [`ResetAgreement::handle_lost_voters`]. Returns true if an agreement began or ended.
+    pub(super) fn handle_lost_voters(
+        &mut self,
+        now: Instant,
+        decisions: &BTreeMap<ServiceKey, LoneDecision>,
+        names: &Overrides,
+    ) -> bool {
+        let decision =
+            |(key, _): &ServiceBackend| decisions.get(key).copied().unwrap_or(LoneDecision::NotYet);
+        let changed = self.agreement.handle_lost_voters(now, decision);
+        self.log_changes(&changed, names);
+        !changed.is_empty()
+    }
+
+    fn log_changes(&self, changed: &[ServiceBackend], names: &Overrides) {
+        for backend @ (key, address) in changed {
             let Some(ground) = self.to_reset.get(backend) else { continue };
             let service = names.service_name(*key);
             if *ground == Ground::Standby {
@@ -62,7 +81,6 @@ impl Resets {
                 tracing::info!(service, backend = %address, "members disagree that backend is unhealthy; keeping its connections");
             }
         }
-        !changed.is_empty()
     }
 
     /// Returns the drains of the failed backends on which the members agree.

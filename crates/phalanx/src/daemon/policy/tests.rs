@@ -11,6 +11,7 @@ use phalanx_config::{BackendSpec, Config, OnMembers, OnMove, OnRecovery, Service
 use phalanx_control::overrides::{
     Cause, OverrideExchange, OverrideRequest, OverrideValue, Overrides, Subject,
 };
+use phalanx_control::reset_agreement::LoneDecision;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{MemberId, Method};
 use phalanx_forwarder::BackendKey;
@@ -686,6 +687,26 @@ fn machine_is_dead_only_if_its_member_has_failed_and_another_host_answers() {
         let silent = is_silent.then_some(backend(1).address).into_iter().collect();
         let dead = eviction::dead_machines(LOCAL, &view, &services, &silent, |_| hears_router);
         assert_eq!(dead, is_dead.then_some(MemberId(2)).into_iter().collect(), "{case}");
+    }
+}
+
+#[test]
+fn member_without_peers_decides_on_resets_only_while_it_reaches_a_backend() {
+    let (listed, own) = (Cluster::new("xx", "."), pair(".x", ".", OnMove::Keep));
+    // `s` did not reply to its check, and `u` has no next hop.
+    for (cluster, reach, expected) in [
+        (&listed, "..", LoneDecision::AfterWaiting),
+        (&listed, "s.", LoneDecision::AfterWaiting),
+        (&listed, ".u", LoneDecision::AfterWaiting),
+        (&listed, "ss", LoneDecision::NotYet),
+        (&listed, "uu", LoneDecision::NotYet),
+        (&listed, "su", LoneDecision::NotYet),
+        (&own, "su", LoneDecision::AtOnce),
+    ] {
+        let marked = |mark: char| reach.match_indices(mark).map(|(index, _)| backend(index));
+        let silent = marked('s').map(|key| (cluster.service().key(), key)).collect();
+        let unreachable = marked('u').map(|key| key.address).collect();
+        assert_eq!(eviction::lone_decision(cluster.service(), &silent, &unreachable), expected, "{reach}");
     }
 }
 

@@ -8,7 +8,7 @@ use phalanx_control::peer_replies::{Replies, live_peers};
 use phalanx_control::self_demotion::Serves;
 use phalanx_doctor::ProbeKind;
 use phalanx_flow::{FlowKey, MemberId};
-use phalanx_forwarder::ServiceKey;
+use phalanx_forwarder::{BackendKey, ServiceKey};
 use phalanx_host::Obstacle;
 
 use crate::daemon::control::inboxes::Finished;
@@ -166,7 +166,13 @@ impl ControlDriver {
                 }
             }
             Finished::Votes(replies) => {
-                if self.backends.resets.handle_votes(now, &replies, self.overrides.current()) {
+                let has_peers = self.core.view().members.len() > 1 || !self.log.lost_addresses().is_empty();
+                let has_changed = if replies.is_empty() && has_peers {
+                    self.decide_resets_alone(now)
+                } else {
+                    self.backends.resets.handle_votes(now, &replies, self.overrides.current())
+                };
+                if has_changed {
                     self.state.inputs.health.advance();
                 }
             }
@@ -196,6 +202,17 @@ impl ControlDriver {
             }
             Finished::Rebuild(prepared) => self.handle_prepared(now, *prepared),
         }
+    }
+
+    /// Returns true if the backends whose connections are reset have changed.
+    fn decide_resets_alone(&mut self, now: Instant) -> bool {
+        let silent = self.backends.statuses().into_iter().filter(|check| check.is_silent);
+        let silent = silent.map(|check| (check.service, BackendKey::of(&check.backend))).collect();
+        let unreachable = self.next_hops.unreachable().into_iter().map(|one| one.address).collect();
+        let services = self.state.effective().services.iter();
+        let decisions =
+            services.map(|service| (service.key(), eviction::lone_decision(service, &silent, &unreachable)));
+        self.backends.resets.handle_lost_voters(now, &decisions.collect(), self.overrides.current())
     }
 
     /// Sends a request to `members`. Their replies return through [`Self::handle_finished`].

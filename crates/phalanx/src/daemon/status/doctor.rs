@@ -134,7 +134,9 @@ impl Doctor {
     /// Waits while VIPs may be moving, because the tests would take the next holder for a rival.
     async fn until_vips_settle(&self) {
         let history = self.member.shared.problems.history();
-        let changed_at = || history.last_at(EventKind::Vip).max(history.last_at(EventKind::Catalog));
+        // The moves of source addresses are recorded late, in batches, so their causes count too.
+        let kinds = [EventKind::Vip, EventKind::Catalog, EventKind::Member, EventKind::Problem];
+        let changed_at = || kinds.into_iter().filter_map(|kind| history.last_at(kind)).max();
         while let Some(at) = changed_at().filter(|at| at.elapsed() < VIPS_SETTLE) {
             tokio::time::sleep_until((at + VIPS_SETTLE).into()).await;
         }

@@ -23,6 +23,8 @@ impl Release {
     pub const V0_6: Self = Self::new(0, 6);
     /// The first release with `owner_site = "local"`, and with provisional drains.
     pub const V0_7: Self = Self::new(0, 7);
+    /// The first release whose health checks can name an HTTP method, or a file to send.
+    pub const V0_8: Self = Self::new(0, 8);
 
     const fn new(major: u32, minor: u32) -> Self {
         Self { major, minor }

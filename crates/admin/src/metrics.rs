@@ -56,7 +56,7 @@ metrics! {
     /// all others. Dormant flows are not included.
     FLOWS = Gauge "phalanx_flows" ["state"] "Flows in the flow table, by state";
     /// It is as of the last scan for expired flows, which takes up to a minute in a large table.
-    DORMANT_FLOWS = Gauge "phalanx_dormant_flows" [] "TCP flows in the flow table that have been idle for longer than idle_timeout";
+    DORMANT_FLOWS = Gauge "phalanx_dormant_flows" [] "TCP flows in the flow table that no longer count as active: they have outlasted idle_timeout, or with source NAT their server seems to be gone";
     /// A crash of this member would lose their records. Should return to zero within a second of any change.
     UNPROTECTED_FLOWS = Gauge "phalanx_unprotected_flows" [] "Flows whose backup has not acknowledged them";
     /// Members report about once per second.
@@ -151,9 +151,9 @@ metrics! {
     /// Those clients have gone, or a firewall drops the probes. Their servers are not notified.
     RESETS_UNANSWERED = Counter "phalanx_resets_unanswered" [] "Connections that were to be reset, and whose client answered no probe";
     /// With [source NAT](../set-up/source-nat.md#retries): the backend refused it, or had another socket at its source.
-    SYN_RETRIES = Counter "phalanx_syn_retries" ["cause"] "SYNs that were tried again, by cause (refused, occupied)";
+    SYN_RETRIES = Counter "phalanx_syn_retries" ["cause"] "SYNs that were tried again, by cause (refused, silent, occupied)";
     SERVER_PROBES = Counter "phalanx_server_probes" [] "Probes that ask a backend with source NAT whether it still has a connection";
-    SERVER_PROBES_ENDED = Counter "phalanx_server_probes_ended" [] "Connections that a probe has shown to have ended on their backend";
+    SERVER_PROBES_ENDED = Counter "phalanx_server_probes_ended" [] "Connections that were ended because their backend answered a probe as if it had no socket";
     REPLICATION_PENDING = Gauge "phalanx_replication_pending_records" [] "Flow records waiting to be sent or acknowledged";
     TRANSFER_RECORDS = Counter "phalanx_transfer_records" ["direction"] "Flow records in transfer tables, sent (out) and applied (in)";
     /// It shows the progress of a membership change.

@@ -156,7 +156,7 @@ pub enum Event {
     /// The handover has ended, and this many records were dropped because their rows now belong to other
     /// members.
     HandoverEnded(usize),
-    /// This backend has refused a SYN, or a handshake with it is overdue and no later one has completed. The caller should
+    /// This backend has refused or ignored a SYN, or a handshake with it is overdue and no later one has completed. The caller should
     /// check the backend.
     HandshakesStalled(ServiceKey, BackendId),
     /// This member's records are handed over, so the membership layer may announce its departure.

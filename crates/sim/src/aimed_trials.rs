@@ -12,9 +12,9 @@ use phalanx_forwarder::engine::TableLimits;
 use rand::RngExt as _;
 
 use crate::schedule::Change::{
-    Adopt, Arrivals, BackendAdd, BackendDrain, BackendFail, BackendRefuses, BackendRejects, Burst,
+    Adopt, Arrivals, BackendAdd, BackendDrain, BackendFail, BackendIgnores, BackendRefuses, BackendRejects, Burst,
     ChecksFail, Crash, CrashDaemon, Flood, ForgedReplies, ForgedRequests, Heal, Leave, ListenersCome,
-    ListenersGo, Rehash, ServersReset, StallDaemon, StraySyns, Unplug,
+    ListenersGo, Rehash, ServersReset, StallDaemon, Start, StraySyns, Unplug,
 };
 use crate::schedule::{Change, Schedule};
 use crate::settings::{Settings, stream};
@@ -107,7 +107,22 @@ const RESTART: Duration = Duration::from_millis(500);
 const FORGED: &str = "forged";
 
 /// The trials of the rules by which source NAT follows its servers.
-pub const SOURCE_NAT_TRIALS: [Trial; 14] = [
+pub const SOURCE_NAT_TRIALS: [Trial; 17] = [
+    Trial { name: "backend-ignores", changes: |_| vec![(0, BackendIgnores(1, Duration::from_secs(65)))] },
+    // The members probe the listeners' servers 65 s after the crash.
+    Trial {
+        name: "listeners,reboot",
+        changes: |draw| {
+            vec![(0, ListenersCome(200)), (3_000, Crash(draw.first)), (11_000, Start(draw.first)), (90_000, Heal)]
+        },
+    },
+    Trial {
+        name: "leave+pause",
+        changes: |draw| {
+            let pause = StallDaemon(draw.second, Duration::from_secs(1));
+            vec![(0, Arrivals(500, 5 * RESTART)), (0, Leave(draw.first)), (draw.soon / 20, pause), CHECKPOINT]
+        },
+    },
     Trial {
         name: "backends-restart",
         changes: |_| (0..6).map(|backend| (0, BackendRefuses(backend, RESTART))).collect(),

@@ -116,6 +116,10 @@ pub enum Fault {
     RefusalNotWithheld,
     /// With source NAT, an ICMP error is no refusal.
     RejectionIgnored,
+    /// With source NAT, the answer to a probe ends an active record.
+    ProbeBelieved,
+    /// With source NAT, the daemon does not see retransmitted SYNs.
+    SilenceUnnoticed,
     /// Members claim version 0.5, so that none follows the servers. It is the negative control of those rules.
     OlderMember,
     /// One member takes the hash slot from the five-tuple although the service has affinity.
@@ -255,6 +259,8 @@ impl Fault {
             Self::SourcesNotHeld => "sources-not-held",
             Self::RefusalNotWithheld => "refusal-not-withheld",
             Self::RejectionIgnored => "rejection-ignored",
+            Self::ProbeBelieved => "probe-believed",
+            Self::SilenceUnnoticed => "silence-unnoticed",
             Self::OlderMember => "older-member",
             Self::AffinityIgnored => "affinity-ignored",
             Self::PinsIgnored => "pins-ignored",
@@ -294,6 +300,8 @@ impl Fault {
                 Self::SourcesNotHeld,
                 Self::RefusalNotWithheld,
                 Self::RejectionIgnored,
+                Self::ProbeBelieved,
+                Self::SilenceUnnoticed,
                 Self::OlderMember,
             ])
             .find(|fault| fault.name() == name)

@@ -411,8 +411,19 @@ impl Forwarder for SimForwarder {
                 event.kind = FlowEventKind::New;
             }
         }
-        if self.fault == Some(Fault::ResetBelieved) {
-            for event in events.iter_mut().filter(|event| event.kind == FlowEventKind::ServerReset) {
+        if self.fault == Some(Fault::SilenceUnnoticed) {
+            // Each SYN then looks like the first of another connection.
+            for event in events.iter_mut().filter(|event| event.kind == FlowEventKind::New) {
+                event.sequence ^= event.record.created_at as u32;
+            }
+        }
+        let believed = match self.fault {
+            Some(Fault::ResetBelieved) => Some(FlowEventKind::ServerReset),
+            Some(Fault::ProbeBelieved) => Some(FlowEventKind::ServerGone),
+            _ => None,
+        };
+        if let Some(kind) = believed {
+            for event in events.iter_mut().filter(|event| event.kind == kind) {
                 let reset =
                     Record { state: FlowState::Reset, update: event.record.update + 1, ..event.record };
                 self.engine.upsert(&[reset]);

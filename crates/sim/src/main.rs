@@ -53,6 +53,9 @@ struct Cli {
     /// backends have sockets for the translated tuples.
     #[arg(long, default_value = "gue", value_parser = ["gue", "nat", "snat"], conflicts_with_all = ["consistency", "losses", "incidents"])]
     method: String,
+    /// With snat, give a third of the servers a SYN proxy, and a third a rule that rejects new connections half of the time.
+    #[arg(long)]
+    firewalls: bool,
     /// Use client affinity: by address in even seeds, and by prefix in odd ones.
     #[arg(long, conflicts_with_all = ["consistency", "losses", "incidents"])]
     affinity: bool,
@@ -153,6 +156,7 @@ fn main() -> ExitCode {
         coordination: cli.coordination,
         nat: cli.method == "nat",
         snat: cli.method == "snat",
+        firewalls: cli.firewalls,
         affinity: cli.affinity,
         balance: phalanx_sim::settings::Balance {
             least_connections: cli.least_connections,
@@ -349,6 +353,7 @@ fn replay_arguments(options: &Options) -> String {
         (options.coordination, " --coordination"),
         (options.nat, " --method nat"),
         (options.snat, " --method snat"),
+        (options.firewalls, " --firewalls"),
         (options.affinity, " --affinity"),
         (options.balance.least_connections, " --least-connections"),
         (options.harsh, " --harsh"),

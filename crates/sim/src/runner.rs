@@ -44,6 +44,8 @@ pub struct Options {
     pub nat: bool,
     /// See [`Settings::with_source_nat`].
     pub snat: bool,
+    /// See [`Settings::firewalls`].
+    pub firewalls: bool,
     /// Use client affinity.
     pub affinity: bool,
     /// The settings that spread the load.
@@ -126,6 +128,7 @@ impl Options {
             fault: self.fault,
             coordination: self.coordination,
             nat: self.nat,
+            firewalls: self.firewalls,
             affinity: self.affinity || self.balance.affinity_timeout.is_some(),
             balance: self.balance,
             sprays: self.sprays || settings.sprays,

@@ -73,6 +73,8 @@ pub enum Change {
     BackendRefuses(usize, Duration),
     /// With source NAT, a backend's firewall rejects all SYNs by ICMP for this long, which its health checks miss.
     BackendRejects(usize, Duration),
+    /// With source NAT, a backend drops new SYNs for this long, and passes its checks.
+    BackendIgnores(usize, Duration),
     /// With source NAT, this many clients connect within a second, and only receive what their servers push.
     ListenersCome(usize),
     /// All those clients close their connections.
@@ -130,6 +132,7 @@ impl Change {
             Self::StraySyns => "stray SYNs",
             Self::Flood(_) => "SYN flood",
             Self::BackendRefuses(..) | Self::BackendRejects(..) => "backend refuses",
+            Self::BackendIgnores(..) => "backend ignores",
             Self::ServersReset => "servers reset",
             Self::ForgedReplies | Self::ForgedRequests => "forged segments",
             Self::Catalog(_) => "catalog",
@@ -178,6 +181,7 @@ impl fmt::Display for Change {
             Self::Flood(time) => write!(f, "a SYN flood evicts half-open records for {time:?}"),
             Self::BackendRefuses(backend, time) => write!(f, "b{backend} refuses SYNs for {time:?}"),
             Self::BackendRejects(backend, time) => write!(f, "b{backend} rejects SYNs by ICMP for {time:?}"),
+            Self::BackendIgnores(backend, time) => write!(f, "b{backend} drops SYNs for {time:?}"),
             Self::ListenersCome(flows) => write!(f, "{flows} clients connect, and only listen"),
             Self::ListenersGo => write!(f, "the listening clients close"),
             Self::ServersReset => write!(f, "the servers reset every other connection"),

@@ -172,6 +172,8 @@ pub struct Settings {
     pub nat: bool,
     /// The services use source NAT, and all clients use TCP.
     pub snat: bool,
+    /// With source NAT, two of three servers have a firewall that answers SYNs itself.
+    pub firewalls: bool,
     /// The services have client affinity, and the connections come from a few clients.
     pub affinity: bool,
     /// The settings that spread the load.
@@ -267,6 +269,7 @@ impl Settings {
             coordination: false,
             nat: false,
             snat: false,
+            firewalls: false,
             affinity: false,
             balance: Balance::default(),
         }

@@ -1,5 +1,5 @@
-//! Counts the TCP handshakes that complete at this member, and those that a backend with source NAT refuses. The forwarder
-//! reports each one anyway, so the packet path needs no counter.
+//! Counts the TCP handshakes that complete at this member, and those that a backend with source NAT refuses or ignores. The
+//! forwarder reports each one anyway, so the packet path needs no counter.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -16,6 +16,7 @@ type Counts = foldhash::HashMap<(ServiceKey, BackendId), u64>;
 pub struct CompletedHandshakes {
     completed: Arc<Mutex<Counts>>,
     refused: Arc<Mutex<Counts>>,
+    ignored: Arc<Mutex<Counts>>,
 }
 
 impl CompletedHandshakes {
@@ -27,6 +28,15 @@ impl CompletedHandshakes {
     /// Returns the numbers of refused SYNs since the previous call.
     pub fn take_refused(&self) -> Counts {
         std::mem::take(&mut lock(&self.refused))
+    }
+
+    /// Returns the numbers of SYNs since the previous call that moved because their backend was silent.
+    pub fn take_ignored(&self) -> Counts {
+        std::mem::take(&mut lock(&self.ignored))
+    }
+
+    pub(super) fn count_silence(&self, service: ServiceKey, backend: BackendId) {
+        *lock(&self.ignored).entry((service, backend)).or_default() += 1;
     }
 
     pub(super) fn count_refusal(&self, service: ServiceKey, backend: BackendId) {

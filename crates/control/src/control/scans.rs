@@ -118,6 +118,8 @@ pub(super) enum Action {
     MoveSyn { moved: Record, sequence: u32 },
     /// Count a backend's refusal of a SYN, and have the backend checked.
     ReportRefusal(ServiceKey, BackendId),
+    /// Count a SYN that a backend has ignored, and have the backend checked.
+    ReportSilence(ServiceKey, BackendId),
     /// Send these records to other members.
     Transfer(TransferPlan),
     /// Bring the next comparison of digests forward.
@@ -261,6 +263,10 @@ impl Control {
             }
             Action::ReportRefusal(service, backend) => {
                 self.completed.count_refusal(service, backend);
+                self.events.push_back(Event::HandshakesStalled(service, backend));
+            }
+            Action::ReportSilence(service, backend) => {
+                self.completed.count_silence(service, backend);
                 self.events.push_back(Event::HandshakesStalled(service, backend));
             }
             Action::Transfer(transfer) => self.send(now, transfer),

@@ -39,7 +39,7 @@ impl SourceNat {
     /// Handles a new version of a record, from the packet path or from a peer.
     pub(super) fn handle_record(&mut self, record: &Record) {
         if record.backend.uses(Method::Snat) {
-            self.retries.withheld.handle_record(record);
+            self.retries.handle_record(record);
             self.probes.handle_record(record);
         }
     }

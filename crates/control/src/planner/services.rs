@@ -216,6 +216,12 @@ impl ServicePlan {
         }
     }
 
+    /// Whether the service's settings or a recent change of the flow's hash slot have its SYN replicated.
+    pub(super) fn replicates_syn(&self, key: &FlowKey) -> bool {
+        self.config.needs_every_record()
+            || self.remapped.as_ref().is_some_and(|remapped| remapped.set.contains(self.slot(key)))
+    }
+
     /// Has every hash slot count as remapped for [`REMAPPED`] from `now`. Returns whether the forwarding plan changed.
     pub(super) fn remap_all(&mut self, now: Instant) -> bool {
         let until = now + REMAPPED;

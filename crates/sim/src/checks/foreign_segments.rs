@@ -1,5 +1,6 @@
 //! The `private` checker: with source NAT, no client gets a segment of another client's connection, and no connection
-//! waits for ever. A partition may excuse the first, because each side then gives out sources.
+//! waits for ever. A partition may excuse the first, because each side then gives out sources. So may a SYN proxy,
+//! which hides a socket that has outlasted its connection.
 
 use std::time::Duration;
 
@@ -38,7 +39,7 @@ impl Checker for Private {
         client: usize,
         findings: &mut Findings,
     ) {
-        if world.now > self.apart_until {
+        if world.now > self.apart_until && !world.is_hidden_leftover(segment) {
             findings.violate(format!("the client of flow {client} gets {segment:?}"));
         }
     }

@@ -157,6 +157,7 @@ impl World {
             Change::BackendRejects(backend, length) => {
                 self.backends[backend].refusal = Some((Reply::Rejection, self.now + length));
             }
+            Change::BackendIgnores(backend, length) => self.backends[backend].ignores_until = self.now + length,
             Change::ListenersCome(count) => self.open_listeners(count),
             Change::ListenersGo => self.close_listeners(),
             Change::ServersReset => self.reset_at_servers(),

@@ -1,4 +1,4 @@
-//! With source NAT: servers that reset their connections or answer probes, and the segments that others forge.
+//! With source NAT: servers that reset their connections or answer probes, their firewalls, and the segments that others forge.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use rand::RngExt as _;
 use super::World;
 use super::event::Kind;
 use super::node::backend_number;
-use super::source_nat::{Segment, Source};
+use super::source_nat::{Segment, Source, Stray};
 use super::traffic::{Flow, Phase};
 
 /// The sequence number of every server's FIN.
@@ -20,8 +20,17 @@ pub(super) const SERVER_FIN: u32 = 0x5000_0000;
 pub(super) const LAST_ACK: u32 = u32::MAX;
 pub(super) const FORGED: u32 = u32::MAX - 1;
 
-/// The flags with which a server that has no socket answers a probe.
-pub(super) const PROBE_ANSWER: u8 = SYN | ACK;
+/// A rule that rejects new connections is on for this many seconds, and then off for as long.
+const REJECTS_FOR_SECONDS: u64 = 10;
+
+/// A firewall in front of a server. It answers SYNs without regard to the server's sockets, and passes open connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Firewall {
+    /// It answers with a SYN-ACK.
+    SynProxy,
+    /// It answers with a RST.
+    Rejecting,
+}
 
 /// The time in which members learn that a server has closed its socket, and in which a client gets an answer.
 const PROMPTLY: Duration = Duration::from_secs(4);
@@ -44,7 +53,25 @@ pub struct SourceCounts {
 }
 
 impl World {
-    /// Delivers a member's probe. A socket in any state answers with an ACK.
+    /// The firewall that a backend has at present.
+    pub(super) fn firewall(&self, backend: usize) -> Option<Firewall> {
+        let is_rule_on = (self.now.as_secs() / REJECTS_FOR_SECONDS).is_multiple_of(2);
+        match backend % 3 {
+            _ if !self.settings.firewalls => None,
+            0 => Some(Firewall::SynProxy),
+            1 if is_rule_on => Some(Firewall::Rejecting),
+            _ => None,
+        }
+    }
+
+    /// Whether the segment is from a socket behind a SYN proxy whose connection has ended, or has rightly lost its record.
+    pub(crate) fn is_hidden_leftover(&self, segment: &Segment) -> bool {
+        let flow = &self.flows[segment.flow];
+        self.firewall(segment.backend) == Some(Firewall::SynProxy)
+            && (flow.life != segment.life || !flow.is_live() || flow.lost || flow.excused)
+    }
+
+    /// Delivers a member's probe. A socket in any state answers with an ACK, unless a firewall answers first.
     pub(super) fn answer_probe(&mut self, node: usize, record: &Record, sequence: u32) {
         let source = self.nodes[node].forwarder.as_ref().and_then(|one| one.plan().source_socket(record));
         let backend = backend_number(&record.backend);
@@ -52,8 +79,13 @@ impl World {
         let to = (phalanx_flow::key::octets(source.ip()).0, source.port().to_be_bytes());
         let socket = self.backends[backend].sockets.get(&to);
         let has_socket = socket.is_some_and(|socket| socket.until.is_none_or(|until| self.now < until));
-        let flags = if has_socket { ACK } else { PROBE_ANSWER };
-        self.send_stray(backend, to, self.by_key[&record.key], flags, sequence);
+        let flags = match self.firewall(backend) {
+            Some(Firewall::Rejecting) => RST | ACK,
+            None if has_socket => ACK,
+            None | Some(Firewall::SynProxy) => SYN | ACK,
+        };
+        let stray = Stray { flags, answers_probe: true };
+        self.send_stray(backend, to, self.by_key[&record.key], stray, sequence);
     }
 
     /// Ends every other established connection at its server. The RST passes the members.
@@ -69,7 +101,7 @@ impl World {
             flow.stop_waiting();
             self.backends[backend].connections.remove(&flow.key);
             self.backends[backend].sockets.remove(&source);
-            self.send_stray(backend, source, number, RST | ACK, SERVER_FIN);
+            self.send_stray(backend, source, number, Stray { flags: RST | ACK, answers_probe: false }, SERVER_FIN);
         }
     }
 
@@ -85,7 +117,7 @@ impl World {
     pub(super) fn forge_replies_to(&mut self, backend: usize, source: Source, flow: usize) {
         for flags in [ACK, FIN | ACK, RST, RST | ACK] {
             let sequence = self.extras.random();
-            self.send_stray(backend, source, flow, flags, sequence);
+            self.send_stray(backend, source, flow, Stray { flags, answers_probe: false }, sequence);
         }
     }
 
@@ -98,9 +130,9 @@ impl World {
         }
     }
 
-    fn send_stray(&mut self, backend: usize, to: Source, flow: usize, flags: u8, sequence: u32) {
+    fn send_stray(&mut self, backend: usize, to: Source, flow: usize, stray: Stray, sequence: u32) {
         let life = self.flows[flow].life;
-        self.send_segment(Segment { flow, life, backend, to, sequence, reply: None, stray: Some(flags) });
+        self.send_segment(Segment { flow, life, backend, to, sequence, reply: None, stray: Some(stray) });
     }
 
     /// Completes the counts at the end of a run.

@@ -16,7 +16,7 @@ use super::World;
 use super::event::{Event, Kind, Packet, Reply};
 use super::node::backend_id;
 use super::router::mix;
-use super::server_behaviour::{PROBE_ANSWER, SERVER_FIN};
+use super::server_behaviour::{Firewall, SERVER_FIN};
 use super::traffic::Profile;
 
 /// The interval at which a server sends on an open connection without being asked.
@@ -24,6 +24,9 @@ const PUSH_EVERY: Duration = Duration::from_secs(4);
 
 /// The same for a [listening](Profile::Listening) client.
 const PUSH_TO_LISTENER_EVERY: Duration = Duration::from_millis(250);
+
+/// How long a server waits for the end of a handshake.
+const SYN_RECEIVED_FOR: Duration = Duration::from_secs(63);
 
 /// A source's address and port, in a form that can be sorted.
 pub type Source = ([u8; 16], [u8; 2]);
@@ -51,8 +54,14 @@ pub struct Segment {
     pub(super) sequence: u32,
     /// `None` for data and challenge ACKs, which answer nothing.
     pub(super) reply: Option<Reply>,
-    /// The flags of a segment that has no client's bytes, and that clients ignore: a forgery, or the answer to a probe.
-    pub(super) stray: Option<u8>,
+    pub(super) stray: Option<Stray>,
+}
+
+/// A segment that has no client's bytes, and that clients ignore: a forgery, a server's abort, or the answer to a probe.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Stray {
+    pub(super) flags: u8,
+    pub(super) answers_probe: bool,
 }
 
 impl World {
@@ -72,11 +81,25 @@ impl World {
         }
         let refusal =
             self.backends[backend].refusal.filter(|(_, until)| now < *until).map(|(reply, _)| reply);
+        let firewall = self.firewall(backend);
+        let is_ignoring = now < self.backends[backend].ignores_until;
         let sockets = &mut self.backends[backend].sockets;
         let socket =
             sockets.get(&source).copied().filter(|socket| socket.until.is_none_or(|until| now < until));
         let is_own = socket.is_some_and(|socket| (socket.flow, socket.life) == (flow, life));
         match (packet.kind, socket) {
+            (Kind::Syn, _) if is_ignoring && !is_own => return false,
+            (Kind::Syn, _) if firewall == Some(Firewall::Rejecting) => {
+                let reply = Some(Reply::Refusal);
+                self.send_segment(Segment { flow, life, backend, to: source, sequence, reply, stray: None });
+                return false;
+            }
+            // The proxy answers, and only its own handshake with the server then meets an open socket.
+            (Kind::Syn, Some(other)) if firewall == Some(Firewall::SynProxy) && other.flow != flow => {
+                if is_current && other.until.is_some() {
+                    sockets.insert(source, Socket { flow, life, until: Some(now + SYN_RECEIVED_FOR) });
+                }
+            }
             (_, Some(other)) if other.flow != flow => {
                 let Socket { flow, life, .. } = other;
                 self.send_segment(Segment {
@@ -103,7 +126,7 @@ impl World {
                 return false;
             }
             (Kind::Syn, _) if is_current && !is_own => {
-                sockets.insert(source, Socket { flow, life, until: Some(now + Duration::from_secs(63)) });
+                sockets.insert(source, Socket { flow, life, until: Some(now + SYN_RECEIVED_FOR) });
             }
             (Kind::Rst, _) if is_forged => return false,
             (Kind::Rst, _) if is_own => drop(sockets.remove(&source)),
@@ -265,11 +288,11 @@ impl World {
             Some(Reply::Reset) => (tcp_flags::RST, 0),
             Some(Reply::Refusal) => (tcp_flags::RST | tcp_flags::ACK, 0),
             Some(Reply::Fin) => (tcp_flags::FIN | tcp_flags::ACK, 0),
-            Some(Reply::Ack) | None => segment.stray.map_or((tcp_flags::ACK, 100), |flags| (flags, 0)),
+            Some(Reply::Ack) | None => segment.stray.map_or((tcp_flags::ACK, 100), |stray| (stray.flags, 0)),
         };
         let tcp_acknowledgment = match segment.stray {
             None => initial.wrapping_add(1),
-            Some(PROBE_ANSWER) => segment.sequence.wrapping_add(1),
+            Some(stray) if stray.answers_probe => segment.sequence.wrapping_add(1),
             Some(_) => !initial.wrapping_add(1),
         };
         phalanx_flow::packet::Packet {

@@ -175,6 +175,8 @@ pub struct Backend {
     pub(super) connections: BTreeMap<FlowKey, u32>,
     /// With source NAT, the reply with which it refuses SYNs, and until when.
     pub(super) refusal: Option<(Reply, Duration)>,
+    /// With source NAT, it drops new SYNs until this time.
+    pub(super) ignores_until: Duration,
     /// With source NAT, its sockets by their peer.
     pub(super) sockets: BTreeMap<Source, Socket>,
 }

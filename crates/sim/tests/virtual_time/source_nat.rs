@@ -7,7 +7,7 @@ use phalanx_sim::faults::Fault;
 use phalanx_sim::runner::{self, Options};
 use phalanx_sim::world::Report;
 
-use crate::random_seeds::exposing_seed;
+use crate::random_seeds::{assert_no_violations, exposing_seed};
 
 /// Just after the trials' checkpoint, in seconds.
 const CHECKPOINT: Option<f64> = Some(112.0);
@@ -110,4 +110,28 @@ fn no_client_is_refused_while_all_backends_restart_or_one_rejects_by_icmp() {
         assert_eq!((report.sources.refused, report.broken_at.len()), (0, 0), "{name}");
         assert!(run(name, Some(fault), None).sources.refused > 10, "{name}");
     }
+}
+
+#[test]
+fn probe_that_a_firewall_answers_ends_no_connection() {
+    let broken = |fault| {
+        let trial = Trial::named("listeners,reboot");
+        let options = Options { trial, fault, members: Some(2), snat: true, firewalls: true, ..Options::default() };
+        runner::run(0, options).broken_since(Duration::ZERO)
+    };
+    assert_eq!(broken(None), 0);
+    assert!(broken(Some(Fault::ProbeBelieved)) > 0);
+}
+
+#[test]
+fn servers_with_firewalls_pass_all_checkers() {
+    assert_no_violations(0..20, Options { snat: true, firewalls: true, ..Options::default() });
+}
+
+#[test]
+fn clients_of_a_silent_server_are_served_by_another() {
+    let report = run("backend-ignores", None, None);
+    assert_eq!((report.broken_at.len(), report.sources.refused), (0, 0));
+    assert!(report.sources.late > 10, "{:?}", report.sources);
+    assert_eq!(run("backend-ignores", Some(Fault::SilenceUnnoticed), None).sources.late, 0);
 }

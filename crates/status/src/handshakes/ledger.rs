@@ -63,7 +63,7 @@ impl Tally {
         }
     }
 
-    /// The tally of SYNs that a backend has refused. Like a retransmission, that shows a real failure.
+    /// The tally of SYNs that a backend has refused or ignored. Like a retransmission, that shows a real failure.
     pub fn refused(count: u64) -> Self {
         Self { retried: count, ..Self::default() }
     }

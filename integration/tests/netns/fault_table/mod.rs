@@ -9,9 +9,11 @@
 mod faults;
 mod proxies;
 mod recipes;
+mod surroundings;
 mod traffic;
 mod variants;
 mod wan;
+mod wire;
 
 use std::collections::BTreeSet;
 use std::thread::sleep;

@@ -91,7 +91,13 @@ pub(super) struct Site {
 
 impl Site {
     pub(super) fn start(recipe: Recipe) -> Self {
+        Self::start_in(recipe, |_| {})
+    }
+
+    /// Lets `prepare` change the network before anything runs in it.
+    pub(super) fn start_in(recipe: Recipe, prepare: impl FnOnce(&Network)) -> Self {
         let mut network = network(recipe);
+        prepare(&network);
         let servers = if recipe == Recipe::FloatingIp {
             network.members.iter().zip(1..).map(|(host, id)| Server::start(host, id, None)).collect()
         } else {

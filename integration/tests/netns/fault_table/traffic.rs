@@ -1,19 +1,21 @@
 //! The clients of every kind, and their server.
 //!
-//! The server greets a connection with its ID. It then echoes the client's bytes, or after [`LISTEN`] sends bytes by itself.
+//! The server greets a connection with its ID. It then echoes the client's bytes, or after [`LISTEN`] or [`HALF_CLOSE`]
+//! sends messages by itself, which name their client.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpStream, UdpSocket};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread::{self, JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
 use phalanx::lab::netns::Netns;
-use phalanx_integration::SOON;
+use phalanx_integration::{SOON, until};
 
 use super::recipes::Site;
+use super::wire::{self, WireCheck};
 
 pub(super) const PORT: u16 = 7000;
 pub(super) const POOL_INTERVAL: Duration = Duration::from_secs(4);
@@ -22,7 +24,12 @@ const INTERVAL: Duration = Duration::from_millis(50);
 /// A connection that makes no progress for this long is broken. TCP's retransmissions are far apart after a long fault.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The client's port follows these bytes. The server then sends a message at each [`INTERVAL`], or one after [`REPLY_AFTER`].
 const LISTEN: u8 = 1;
+const HALF_CLOSE: u8 = 3;
+
+/// A half-closed connection is silent across a fault that follows the warm-up.
+const REPLY_AFTER: Duration = Duration::from_secs(8);
 
 /// The server answers this byte with [`DOWNLOAD_BYTES`], and closes the connection.
 pub(super) const DOWNLOAD: u8 = 2;
@@ -67,16 +74,28 @@ fn serve(mut stream: &TcpStream, id: u8) -> io::Result<()> {
     stream.write_all(&[id])?;
     let mut byte = [0];
     loop {
-        if byte == [LISTEN] {
-            sleep(INTERVAL);
-        } else {
-            stream.read_exact(&mut byte)?;
+        stream.read_exact(&mut byte)?;
+        match byte {
+            [DOWNLOAD] => return stream.write_all(&vec![0; DOWNLOAD_BYTES]),
+            [LISTEN | HALF_CLOSE] => break,
+            _ => stream.write_all(&byte)?,
         }
-        if byte == [DOWNLOAD] {
-            return stream.write_all(&vec![0; DOWNLOAD_BYTES]);
-        }
-        stream.write_all(&byte)?;
     }
+    let mut port = [0; 2];
+    stream.read_exact(&mut port)?;
+    if byte == [HALF_CLOSE] {
+        sleep(REPLY_AFTER);
+        return stream.write_all(&wire::message_for(port));
+    }
+    loop {
+        stream.write_all(&wire::message_for(port))?;
+        sleep(INTERVAL);
+    }
+}
+
+/// Has the server send its messages for the client with this port.
+pub(super) fn listen_as(mut stream: &TcpStream, port: u16) -> io::Result<()> {
+    stream.write_all(&[&[LISTEN][..], &port.to_be_bytes()].concat())
 }
 
 /// Opens a connection from the calling thread's namespace, and returns it with its server's ID.
@@ -105,9 +124,13 @@ impl Idle {
     }
 
     pub(super) fn assert_alive(&self) {
-        for mut stream in &self.0 {
-            stream.write_all(&[0]).and_then(|()| stream.read_exact(&mut [0])).expect("an echo");
-        }
+        assert_eq!(self.count_broken(), 0, "idle connections broke");
+    }
+
+    /// Uses each connection once.
+    pub(super) fn count_broken(&self) -> usize {
+        let sent: Vec<_> = self.0.iter().map(|mut stream| stream.write_all(&[0]).map(|()| stream)).collect();
+        sent.into_iter().map(|stream| stream?.read_exact(&mut [0])).filter(io::Result::is_err).count()
     }
 }
 
@@ -116,6 +139,8 @@ pub(super) enum Kind {
     Busy,
     Pool,
     Listener,
+    /// It sends a request and its FIN, and waits for the reply.
+    HalfClosed,
     /// A connection that only reads the greeting. It never counts as broken, because it may not have opened.
     Short,
     /// A busy connection of a program on a member.
@@ -134,56 +159,81 @@ struct Seen {
 
 /// The running clients.
 pub(super) struct Traffic {
-    stop: Arc<AtomicBool>,
+    progress: Arc<Progress>,
     clients: Vec<JoinHandle<Vec<Seen>>>,
+    wire: WireCheck,
+}
+
+#[derive(Default)]
+struct Progress {
+    /// The lasting connections that have yet to open.
+    opening: AtomicU32,
+    stops: AtomicBool,
+}
+
+impl Progress {
+    fn goes_on(&self) -> bool {
+        !self.stops.load(Ordering::Relaxed)
+    }
 }
 
 impl Traffic {
     /// Most clients run on the host `client`, and some on `member`.
     pub(super) fn start(client: &Netns, member: &Netns, vip: SocketAddr, has_udp: bool) -> Self {
-        let mut traffic = Self { stop: Arc::default(), clients: Vec::new() };
+        let mut traffic = Self { progress: Arc::default(), clients: Vec::new(), wire: WireCheck::start(client) };
         let udp = if has_udp { 6 } else { 0 };
         let kinds = [
             (Kind::Busy, 6),
             (Kind::Pool, 24),
             (Kind::Listener, 6),
+            (Kind::HalfClosed, 6),
             (Kind::Short, 1),
             (Kind::OnMember, 2),
             (Kind::Udp, udp),
         ];
         for (kind, count) in kinds {
+            if !matches!(kind, Kind::Short | Kind::Udp) {
+                traffic.progress.opening.fetch_add(count, Ordering::Relaxed);
+            }
             for number in 0..count {
                 let netns = if kind == Kind::OnMember { member } else { client }.try_clone().unwrap();
-                let stop = Arc::clone(&traffic.stop);
+                let progress = Arc::clone(&traffic.progress);
                 traffic.clients.push(thread::spawn(move || {
                     netns.enter_permanently().unwrap();
-                    run(kind, vip, POOL_INTERVAL * number / count, &|| !stop.load(Ordering::Relaxed))
+                    run(kind, vip, POOL_INTERVAL * number / count, &progress)
                 }));
             }
         }
         traffic
     }
 
+    /// Waits until all lasting connections are open.
+    pub(super) fn until_open(&self) {
+        until("the connections are open", || self.progress.opening.load(Ordering::Relaxed) == 0);
+    }
+
     /// Lets every connection make progress once more.
     pub(super) fn finish(mut self) -> Outcome {
-        self.stop.store(true, Ordering::Relaxed);
-        Outcome(self.clients.drain(..).flat_map(|client| client.join().unwrap()).collect())
+        self.progress.stops.store(true, Ordering::Relaxed);
+        let seen = self.clients.drain(..).flat_map(|client| client.join().unwrap()).collect();
+        Outcome { seen, foreign_segments: self.wire.foreign_segments() }
     }
 }
 
 impl Drop for Traffic {
     fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
+        self.progress.stops.store(true, Ordering::Relaxed);
     }
 }
 
 /// Runs one client. A connection of the pool first waits for `phase`.
-fn run(kind: Kind, vip: SocketAddr, phase: Duration, goes_on: &dyn Fn() -> bool) -> Vec<Seen> {
+fn run(kind: Kind, vip: SocketAddr, phase: Duration, progress: &Progress) -> Vec<Seen> {
+    let goes_on = &|| progress.goes_on();
     let mut seen = Seen { kind, server: None, waits: Vec::new(), error: None };
     seen.error = match kind {
         Kind::Short => return open_short_connections(vip, goes_on),
         Kind::Udp => exchange_datagrams(&mut seen, vip, goes_on),
-        _ => use_connection(&mut seen, vip, phase, goes_on),
+        _ => use_connection(&mut seen, vip, phase, progress),
     }
     .err();
     vec![seen]
@@ -193,17 +243,24 @@ fn use_connection(
     seen: &mut Seen,
     vip: SocketAddr,
     phase: Duration,
-    goes_on: &dyn Fn() -> bool,
+    progress: &Progress,
 ) -> io::Result<()> {
     let (mut stream, server) = connect(vip, TIMEOUT)?;
     seen.server = Some(server);
+    progress.opening.fetch_sub(1, Ordering::Relaxed);
+    let port = stream.local_addr()?.port();
     match seen.kind {
-        Kind::Listener => stream.write_all(&[LISTEN])?,
+        Kind::Listener => listen_as(&stream, port)?,
+        Kind::HalfClosed => {
+            stream.write_all(&[&[HALF_CLOSE][..], &port.to_be_bytes()].concat())?;
+            stream.shutdown(Shutdown::Write)?;
+            return stream.read_exact(&mut [0; wire::MESSAGE_BYTES]);
+        }
         Kind::Pool => sleep(phase),
         _ => {}
     }
     loop {
-        let (is_last, began) = (!goes_on(), Instant::now());
+        let (is_last, began) = (!progress.goes_on(), Instant::now());
         if seen.kind != Kind::Listener {
             stream.write_all(&[0])?;
         }
@@ -253,15 +310,18 @@ fn exchange_datagrams(seen: &mut Seen, vip: SocketAddr, goes_on: &dyn Fn() -> bo
 }
 
 /// What all clients have seen.
-pub(super) struct Outcome(Vec<Seen>);
+pub(super) struct Outcome {
+    seen: Vec<Seen>,
+    foreign_segments: usize,
+}
 
 impl Outcome {
     /// The clients of the servers other than `gone`.
     fn clients(&self, gone: Option<u32>) -> impl Iterator<Item = &Seen> {
-        self.0.iter().filter(move |seen| gone.is_none() || seen.server.map(u32::from) != gone)
+        self.seen.iter().filter(move |seen| gone.is_none() || seen.server.map(u32::from) != gone)
     }
 
-    /// Describes the broken connections, by kind and error.
+    /// Describes the broken connections, by kind and error, and the segments that reached the wrong client.
     pub(super) fn broken(&self, gone: Option<u32>, may_break: impl Fn(Kind) -> bool) -> Vec<String> {
         let mut counts = BTreeMap::<_, usize>::new();
         for seen in self.clients(gone).filter(|seen| seen.kind != Kind::Short && !may_break(seen.kind)) {
@@ -269,12 +329,17 @@ impl Outcome {
                 *counts.entry((seen.kind, error.kind())).or_default() += 1;
             }
         }
-        counts.into_iter().map(|((kind, error), count)| format!("{count} {kind:?} broke: {error}")).collect()
+        let mut failures: Vec<_> =
+            counts.into_iter().map(|((kind, error), count)| format!("{count} {kind:?} broke: {error}")).collect();
+        if self.foreign_segments > 0 {
+            failures.push(format!("{} segments had another client's bytes", self.foreign_segments));
+        }
+        failures
     }
 
     /// Counts the short connections that failed.
     pub(super) fn not_opened(&self) -> usize {
-        self.0.iter().filter(|seen| seen.kind == Kind::Short && seen.error.is_some()).count()
+        self.seen.iter().filter(|seen| seen.kind == Kind::Short && seen.error.is_some()).count()
     }
 
     /// Describes the longest stall of each kind that began before the repair and after it, in seconds. Also counts the short

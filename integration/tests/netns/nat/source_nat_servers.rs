@@ -1,7 +1,7 @@
 //! How method `snat` follows its servers: probes, refusals, the MSS, and the sources that a missing member knows.
 
-use std::io::{ErrorKind, Read as _, Write as _};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::io::{ErrorKind, Read as _};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -57,7 +57,7 @@ fn open(site: &NatSite, vip: SocketAddr, listener: &TcpListener) -> [TcpStream; 
 /// The inner router publishes the far server's port as a container's host does, and the near server's firewall drops what
 /// connection tracking finds invalid.
 #[test]
-fn probe_tells_the_truth_behind_dnat_and_a_strict_firewall() {
+fn probe_tells_that_a_server_has_aborted_behind_dnat_and_a_strict_firewall() {
     const EACH: usize = 4;
     let mut site = NatSite::new();
     let (near, host) = (&site.network.near, &site.network.inner_router);
@@ -89,18 +89,8 @@ fn probe_tells_the_truth_behind_dnat_and_a_strict_firewall() {
         )
     });
     let targets: Vec<_> = targets.collect();
-    let open_to_all = || -> Vec<_> {
-        let repeated = targets.iter().flat_map(|target| [target; EACH]);
-        repeated.map(|(vip, listener)| open(&site, *vip, listener)).collect()
-    };
-
-    let half_closed = open_to_all();
-    half_closed.iter().for_each(|[client, _]| client.shutdown(Shutdown::Write).unwrap());
-    until("each half-closed connection is probed", || {
-        total(&site, "phalanx_server_probes_total") >= half_closed.len()
-    });
-
-    let aborted = open_to_all();
+    let repeated = targets.iter().flat_map(|target| [target; EACH]);
+    let aborted: Vec<_> = repeated.map(|(vip, listener)| open(&site, *vip, listener)).collect();
     let count = aborted.len();
     for [client, server] in aborted {
         SockRef::from(&server).set_linger(Some(Duration::ZERO)).unwrap();
@@ -112,10 +102,6 @@ fn probe_tells_the_truth_behind_dnat_and_a_strict_firewall() {
     until("each aborted connection has ended", || ended() >= count);
     assert_eq!(ended(), count);
 
-    for [client, server] in &half_closed {
-        (&*server).write_all(b"late").unwrap();
-        (&*client).read_exact(&mut [0; 4]).expect("the server's late answer");
-    }
     for (vip, listener) in &targets {
         assert!(listener.accept().is_err(), "{vip}: the application sees a probe");
     }
@@ -165,6 +151,29 @@ fn syn_that_a_firewall_rejects_goes_to_another_backend() {
             retried() >= before + 5.0
         });
     }
+}
+
+/// The router in front of the far backend drops the SYNs, and no check notices that.
+#[test]
+fn syn_that_a_backend_ignores_goes_to_another_and_the_members_name_it() {
+    let mut site = NatSite::new();
+    nft(&site.network.inner_router, "table inet t { chain c { type filter hook forward priority 0; drop; }; }");
+    site.start(ANSWER_ARP, &services(80, "linger = \"1s\"", |family| web_backends(family)[1..].to_vec()));
+    site.until_handover_is_complete();
+    thread::scope(|scope| {
+        for family in FAMILIES.into_iter().cycle().take(80) {
+            let client = &site.network.client;
+            scope.spawn(move || {
+                assert_eq!(Connection::connect(client, web(family)).0.backend, web_backends(family)[1]);
+            });
+        }
+    });
+    until("the members name the backend", || {
+        let problems = site.ask(1, "/v1/problems").to_string();
+        FAMILIES.iter().all(|family| problems.contains(&family.far().to_string()))
+            && problems.contains("does not answer SYNs")
+    });
+    assert_eq!(MEMBERS.map(|id| site.metric(id, "phalanx_syn_retries_total", "refused")), [0.0; 2]);
 }
 
 /// The near backend is its own client. No router is on the path, so nobody reports a frame that is too large.

@@ -11,6 +11,7 @@ use super::*;
 use crate::control::flush_pacing::RETRY_WITHIN;
 use crate::control::settled_handover::CALM_FOR;
 use crate::control::source_nat::server_probes::{CLOSED_UNSEEN_WITHIN, MIN_AGE, PER_SECOND, TIME_WAIT};
+use crate::control::source_nat::syn_retries::ANSWER_WITHIN;
 use crate::control::source_nat::withheld_refusals::WITHHELD_FOR;
 
 /// The initial sequence numbers.
@@ -23,6 +24,14 @@ pub(super) fn snat_service(backends: u8, retries: u32) -> Service {
     let backends = (1..=backends).map(|n| BackendId::new([10, 0, 1, n].into(), Method::Snat, 80)).collect();
     let settings = ServiceSettings { source: "10.0.3.16/29".parse().ok(), ..service().settings };
     Service { settings, backends, retries, ..service() }
+}
+
+/// A service whose connections do not outlast their idle timeout in a test.
+fn patient_service() -> Service {
+    let mut service = snat_service(1, 0);
+    service.settings.idle = 10 * TIME_WAIT;
+    service.settings.dormant = 10 * TIME_WAIT;
+    service
 }
 
 pub(super) fn snat(backends: u8, retries: u32) -> Cluster {
@@ -121,6 +130,21 @@ impl Cluster {
         assert!(self.segment(member, reply, SYN | ACK, SERVER, CLIENT + 1).to_client.is_some());
         assert!(self.segment(member, key(n), ACK, CLIENT + 1, SERVER + 1).to_server.is_some());
         reply
+    }
+
+    /// Whether flow `n` is dormant at its owner and its backup, once they have replicated.
+    fn are_dormant(&mut self, n: u16) -> [bool; 2] {
+        self.step(POLL);
+        self.holders(n).map(|holder| self.forwarder(holder).get(&key(n)).is_some_and(|record| record.is_dormant()))
+    }
+
+    /// Sends the SYN of flow `n` to a backend that stays silent, and waits for a second. Returns where the SYN went, and
+    /// where the owner has then sent it.
+    fn ignore_syn(&mut self, n: u16) -> ([u8; 16], Option<[u8; 16]>) {
+        let syn = self.segment(1, key(n), SYN, CLIENT, 0).to_server.expect("a SYN");
+        let sent: Vec<_> = (0..10).map(|_| self.sent_after(ANSWER_WITHIN / 2, n)).collect();
+        assert!(sent.iter().all(|left| left.to_client.is_none()));
+        (syn.key.destination, sent.iter().find_map(|left| left.to_server).map(|moved| moved.key.destination))
     }
 
     /// The states of flow `n` at its owner and its backup, once they have replicated.
@@ -338,12 +362,11 @@ fn record_is_reset_once_the_client_has_closed_and_acknowledged_the_servers_fin()
 }
 
 #[test]
-fn connection_that_stays_half_closed_is_probed_once() {
+fn half_closed_connection_is_not_probed() {
     let mut cluster = snat(1, 0);
     cluster.open_translated(1, 0);
     cluster.segment(1, key(0), FIN | ACK, CLIENT + 1, SERVER + 1);
-    let probed: Vec<_> = (0..30).filter(|_| cluster.sent_after(TICK, 0).to_server.is_some()).collect();
-    assert_eq!(probed, [4], "the event is read after the first tick");
+    assert!((0..30).all(|_| cluster.sent_after(TICK, 0).to_server.is_none()));
 }
 
 #[test]
@@ -363,8 +386,8 @@ fn closed_connections_leave_the_budget_of_probes_to_others() {
 }
 
 #[test]
-fn only_the_answer_to_a_probe_ends_a_record() {
-    let mut cluster = snat(1, 0);
+fn only_the_answer_to_a_probe_ends_a_record_and_only_a_dormant_one() {
+    let mut cluster = Cluster::of_three(&[patient_service()]);
     let cases = (1..=3).flat_map(|member| [(member, SYN | ACK), (member, RST | ACK)]);
     for (n, (member, answer)) in (0..).zip(cases) {
         let reply = cluster.open_translated(member, n);
@@ -385,14 +408,18 @@ fn only_the_answer_to_a_probe_ends_a_record() {
         let further = (0..60).map(|_| cluster.sent_after(TICK, n)).filter(|left| left.to_server.is_some());
         let to_client: Vec<_> = further.map(|left| left.to_client.map(|probe| probe.tcp_flags())).collect();
         assert_eq!(to_client, [None, None, Some(SYN | ACK)]);
-        assert_eq!(cluster.states(n), [Some(FlowState::Established); 2]);
+        assert_eq!(cluster.are_dormant(n), [true; 2]);
 
         cluster.segment(member, key(n), ACK, CLIENT + 1, SERVER + 1);
-        // A RST to a packet that was handed off leaves by the host's routes, as one to a client does.
-        let left = cluster.segment(member, reply, answer, 7, acknowledgment);
-        let sent = left.to_server.or(left.to_client).map(|one| (one.key, one.tcp_flags(), one.tcp_sequence));
-        assert_eq!(sent, (answer & SYN != 0).then_some((probe.key, RST, acknowledgment)));
-        assert_eq!(cluster.states(n), [Some(FlowState::Reset); 2]);
+        assert_eq!(cluster.are_dormant(n), [false; 2]);
+        for expected in [FlowState::Established, FlowState::Reset] {
+            // A RST to a packet that was handed off leaves by the host's routes, as one to a client does.
+            let left = cluster.segment(member, reply, answer, 7, acknowledgment);
+            let sent = left.to_server.or(left.to_client).map(|one| (one.key, one.tcp_flags(), one.tcp_sequence));
+            assert_eq!(sent, (answer & SYN != 0).then_some((probe.key, RST, acknowledgment)));
+            assert_eq!(cluster.states(n), [Some(expected); 2]);
+            assert_eq!(cluster.are_dormant(n), [expected == FlowState::Established; 2]);
+        }
     }
 }
 
@@ -456,20 +483,70 @@ fn short_connection_has_its_backup_from_the_syn_and_is_replicated_once() {
 
 #[test]
 fn survivor_asks_the_server_about_the_newest_connections_of_a_lost_owner() {
-    let mut service = snat_service(1, 2);
-    service.settings.idle = 10 * TIME_WAIT;
-    let mut cluster = Cluster::of_three(&[service]);
-    let flows: Vec<u16> = (0..u16::MAX).filter(|n| cluster.holders(*n) == [3, 1]).take(2).collect();
-    cluster.open_translated(3, flows[0]);
-    cluster.pass(CLOSED_UNSEEN_WITHIN + TICK);
-    let reply = cluster.open_translated(3, flows[1]);
-    cluster.members.remove(&3);
-    cluster.cut = vec![(1, 3), (2, 3)];
-    cluster.see(&[1, 2], &[], 2, None);
-    cluster.set_next_hops();
-    cluster.pass(TIME_WAIT - TICK);
-    assert_eq!(cluster.members[&1].0.server_probe_counters().sent, 0);
-    let probe = cluster.sent_after(2 * TICK, flows[1]).to_server.expect("a probe");
-    assert_eq!(probe.key, reply.reversed());
-    assert_eq!(cluster.members[&1].0.server_probe_counters().sent, 1);
+    // A member of 0.7 would end the record for the answer.
+    for (version, probes) in [("0.8.0", 1), ("0.7.0", 0)] {
+        let mut cluster = Cluster::of_three(&[patient_service()]);
+        let flows: Vec<u16> = (0..u16::MAX).filter(|n| cluster.holders(*n) == [3, 1]).take(2).collect();
+        cluster.open_translated(3, flows[0]);
+        cluster.pass(CLOSED_UNSEEN_WITHIN + TICK);
+        let reply = cluster.open_translated(3, flows[1]);
+        cluster.members.remove(&3);
+        cluster.cut = vec![(1, 3), (2, 3)];
+        cluster.see(&[1, 2], &[], 2, None);
+        cluster.set_version(1, "0.8.0");
+        cluster.set_version(2, version);
+        cluster.set_next_hops();
+        cluster.pass(TIME_WAIT - TICK);
+        assert_eq!(cluster.members[&1].0.server_probe_counters().sent, 0);
+        let probe = cluster.sent_after(2 * TICK, flows[1]).to_server;
+        assert_eq!(probe.map(|probe| probe.key), (probes > 0).then_some(reply.reversed()));
+        assert_eq!(cluster.members[&1].0.server_probe_counters().sent, probes);
+    }
+}
+
+#[test]
+fn further_reset_after_the_probe_of_the_client_begins_the_probes_again() {
+    let mut cluster = Cluster::of_three(&[patient_service()]);
+    let reply = cluster.open_translated(1, 0);
+    cluster.pass(MIN_AGE);
+    let probes_within = |cluster: &mut Cluster, seconds: u32| {
+        cluster.segment(1, reply, RST, SERVER + 1, 0);
+        (0..2 * seconds).filter(|_| cluster.sent_after(TICK, 0).to_server.is_some()).count()
+    };
+    assert_eq!(probes_within(&mut cluster, 20), 4);
+    assert_eq!(probes_within(&mut cluster, 100), 5);
+}
+
+#[test]
+fn silent_backend_loses_a_syn_at_its_second_retransmission_within_the_retries() {
+    for (backends, retries, moves) in [(4, 2, 2), (2, 2, 1), (1, 2, 0), (4, 0, 0)] {
+        let mut cluster = snat(backends, retries);
+        cluster.pass(LINGER + 40 * TICK);
+        let syns: Vec<_> = (0..6).map(|_| cluster.ignore_syn(0)).collect();
+        let moved: Vec<_> = (0..6).filter(|syn| syns[*syn].1.is_some()).collect();
+        assert_eq!(moved, Vec::from_iter(2..2 + moves), "{backends} backends, {retries} retries");
+        assert_eq!(syns.iter().map(|(backend, _)| backend).collect::<BTreeSet<_>>().len(), moves + 1);
+        let owner = &cluster.members[&cluster.holders(0)[0]].0;
+        assert_eq!((owner.retry_counters().silent, owner.retry_counters().refused), (moves as u64, 0));
+        assert_eq!(owner.completed_handshakes().take_ignored().values().sum::<u64>(), moves as u64);
+        assert!(owner.completed_handshakes().take_refused().is_empty());
+    }
+}
+
+#[test]
+fn syn_stays_if_its_second_retransmission_is_answered_or_a_member_is_suspected() {
+    let mut cluster = snat(2, 2);
+    cluster.pass(LINGER + 40 * TICK);
+    cluster.ignore_syn(0);
+    cluster.ignore_syn(0);
+    let reply = cluster.segment(1, key(0), SYN, CLIENT, 0).to_server.expect("a SYN").key.reversed();
+    cluster.step(POLL);
+    assert!(cluster.segment(1, reply, SYN | ACK, SERVER, CLIENT + 1).to_client.is_some());
+    assert!(cluster.sent_after(2 * ANSWER_WITHIN, 0).to_server.is_none());
+
+    let n = (1..u16::MAX).find(|n| cluster.holders(*n) == [1, 2]).expect("a flow");
+    let mut view = View::clone(cluster.members[&1].0.view());
+    view.members[2].suspected = true;
+    cluster.show(view);
+    assert!((0..5).all(|_| cluster.ignore_syn(n).1.is_none()));
 }

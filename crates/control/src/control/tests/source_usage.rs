@@ -3,14 +3,16 @@
 use super::*;
 
 const DORMANT: u16 = 1_000;
+const SHORT_IDLE: Duration = Duration::from_secs(30);
 
-/// Returns two members that hold `count` records with source NAT, of which the first are dormant, after two scans.
+/// Returns two members that hold `count` records with source NAT, after two scans. The first are dormant, and of those
+/// every other one has outlasted its idle timeout.
 fn holding(count: u16, version: &str) -> Cluster {
     let backend = BackendId::new(backend().ip(), Method::Snat, 80);
     let hour = Duration::from_secs(3_600);
     let settings = ServiceSettings {
         source: "10.0.3.16/29".parse().ok(),
-        idle: hour,
+        idle: SHORT_IDLE,
         dormant: hour,
         ..service().settings
     };
@@ -25,8 +27,9 @@ fn holding(count: u16, version: &str) -> Cluster {
     cluster.pass(LINGER + 20 * TICK);
     cluster.set_next_hops();
     let flags = |n| FlowFlags::default().with(FlowFlags::DORMANT, n < DORMANT);
+    let idle_ms = |n: u16| if n < DORMANT && n.is_multiple_of(2) { SHORT_IDLE.as_millis() as u32 } else { 0 };
     let records: Vec<Record> = (0..count)
-        .map(|n| Record { backend, flags: flags(n), created_at: (1 << 30) + 1, ..record(n) })
+        .map(|n| Record { backend, flags: flags(n), idle_ms: idle_ms(n), created_at: (1 << 30) + 1, ..record(n) })
         .collect();
     for id in [1, 2] {
         cluster.forwarder(id).upsert(&records);
@@ -36,7 +39,7 @@ fn holding(count: u16, version: &str) -> Cluster {
 }
 
 #[test]
-fn each_member_estimates_the_total_and_asks_once_about_dormant_flows_above_half() {
+fn each_member_estimates_the_total_and_asks_once_about_idle_dormant_flows_above_half() {
     for (count, is_high) in [(20_000, false), (40_000, true)] {
         let cluster = holding(count, "0.6.0");
         for (id, (control, _)) in &cluster.members {
@@ -46,14 +49,14 @@ fn each_member_estimates_the_total_and_asks_once_about_dormant_flows_above_half(
             assert!((0..=DORMANT).all(|n| cluster.has(*id, n)));
         }
         let probes: usize = cluster.members.values().map(|(_, forwarder)| forwarder.take_sent().len()).sum();
-        assert_eq!(probes, if is_high { DORMANT.into() } else { 0 });
+        assert_eq!(probes, if is_high { usize::from(DORMANT / 2) } else { 0 });
     }
 }
 
 #[test]
-fn dormant_flows_yield_above_half_beside_a_member_of_0_5() {
+fn idle_dormant_flows_yield_above_half_beside_a_member_of_0_5() {
     let cluster = holding(40_000, "0.5.0");
     for id in [1, 2] {
-        assert!((0..DORMANT).all(|n| !cluster.has(id, n)) && cluster.has(id, DORMANT));
+        assert!((0..DORMANT).all(|n| cluster.has(id, n) != n.is_multiple_of(2)) && cluster.has(id, DORMANT));
     }
 }

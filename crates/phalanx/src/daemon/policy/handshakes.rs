@@ -1,9 +1,9 @@
 //! Decides from the members' evidence which services and backends fail their clients, and which are to be ejected.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use phalanx_config::ServiceSpec;
+use phalanx_config::{BackendSpec, ServiceSpec};
 use phalanx_control::overrides::Overrides;
 use phalanx_flow::{MemberId, Method};
 use phalanx_forwarder::{BackendKey, ServiceKey};
@@ -21,6 +21,35 @@ const PARTIAL_CAUSES: &str = "one link of a bond or of an ECMP group drops packe
                               clients; a server's accept queue or connection tracking table is full; a stateful filter in front \
                               of a member drops packets";
 
+/// A backend is silent from this many ignored SYNs, each within that time of the last. Each was sent three times, and none
+/// during a failover, so they need not be spread over seconds as other failures must.
+const SILENT_SYNS: u64 = 3;
+const SILENT_WITHIN: Duration = Duration::from_secs(12);
+
+/// The SYNs that this member has moved because their backend did not answer.
+#[derive(Debug, Default)]
+pub(in crate::daemon) struct SilentBackends(BTreeMap<ServiceBackend, (u64, Instant)>);
+
+impl SilentBackends {
+    /// Adds the counts since the last call, and forgets the backends that are not in use.
+    pub(in crate::daemon) fn update(
+        &mut self,
+        now: Instant,
+        ignored: impl IntoIterator<Item = (ServiceBackend, u64)>,
+        is_in_use: impl Fn(&ServiceBackend) -> bool,
+    ) {
+        for (backend, count) in ignored {
+            let before = self.0.get(&backend).map_or(0, |(count, _)| *count);
+            self.0.insert(backend, (before + count, now));
+        }
+        self.0.retain(|backend, (_, last)| now < *last + SILENT_WITHIN && is_in_use(backend));
+    }
+
+    pub(in crate::daemon) fn backends(&self) -> impl Iterator<Item = ServiceBackend> {
+        self.0.iter().filter(|(_, (count, _))| *count >= SILENT_SYNS).map(|(backend, _)| *backend)
+    }
+}
+
 type ByService = BTreeMap<ServiceKey, Vec<(BackendKey, Evidence)>>;
 
 /// The members' evidence about the services that member `local` suspects.
@@ -30,6 +59,8 @@ pub(in crate::daemon) struct Reports {
     /// The services whose evidence in `own` includes refusals. Those have come back from the backend, and a member that
     /// gets no packets from the router counts them without any completion. They show no fault of its path.
     pub(in crate::daemon) refused: BTreeSet<ServiceKey>,
+    /// See [`SilentBackends`].
+    pub(in crate::daemon) silent: BTreeSet<ServiceBackend>,
     pub(in crate::daemon) peers: Vec<Vec<(ServiceBackend, Evidence)>>,
     /// Every member has replied.
     pub(in crate::daemon) is_complete: bool,
@@ -73,6 +104,7 @@ pub(in crate::daemon) fn judge_services(
                 findings.add(service, &verdict, Extent::Share);
             }
         }
+        findings.add_silent(service, &reports.silent);
         // An ejected backend gets no handshakes to judge.
         for backend in service.backends.iter().filter(|backend| is_ejected(now, service, backend, overrides))
         {
@@ -97,6 +129,24 @@ enum Extent {
 }
 
 impl Findings {
+    /// Names the backends that ignore SYNs, unless all do. This member's own path is then the likelier cause.
+    fn add_silent(&mut self, service: &ServiceSpec, silent: &BTreeSet<ServiceBackend>) {
+        let is_silent = |backend: &&BackendSpec| silent.contains(&(service.key(), backend.key()));
+        if service.backends.iter().all(|backend| is_silent(&backend)) {
+            return;
+        }
+        for backend in service.backends.iter().filter(is_silent) {
+            let detail = format!(
+                "backend {} of service {} does not answer SYNs, so its clients wait for seconds before another backend gets \
+                 them; likely causes: its accept queue or connection tracking table is full; a firewall drops the packets \
+                 from the source prefix",
+                backend.label(),
+                service.name
+            );
+            self.failures.insert((service.name.clone(), Some(backend.key())), detail);
+        }
+    }
+
     fn add(&mut self, service: &ServiceSpec, verdict: &Verdict, extent: Extent) {
         let name = &service.name;
         let causes = likely_causes(service.method, *verdict == Verdict::Service);

@@ -286,7 +286,7 @@ fn handshakes_are_judged_by_all_members_and_eject_only_if_all_have_replied() {
         let [own, peer] = [own, peer].map(|counts| evidence(cluster.service(), counts));
         let judge = |refused| {
             let reports =
-                Reports { local: LOCAL, own: own.clone(), refused, peers: vec![peer.clone()], is_complete };
+                Reports { local: LOCAL, own: own.clone(), refused, silent: [].into(), peers: vec![peer.clone()], is_complete };
             judge_services(cluster.now, &cluster.effective.services, cluster.exchange.overrides(), reports)
         };
         let with_refusals = judge([cluster.service().key()].into());
@@ -299,6 +299,23 @@ fn handshakes_are_judged_by_all_members_and_eject_only_if_all_have_replied() {
         assert_eq!(found.failures.len(), usize::from(!detail.is_empty()), "{detail}: {found:?}");
         assert!(found.failures.values().all(|found| found.starts_with(detail)), "{detail}: {found:?}");
         assert_eq!(found.ejections.len(), usize::from(ejects), "{detail}");
+    }
+}
+
+#[test]
+fn backend_that_ignores_three_syns_is_named_unless_all_do() {
+    let cluster = Cluster::new("..", ".");
+    let service = cluster.service();
+    // The ignored SYNs of each backend, the seconds since, and the number of backends that are named.
+    for (counts, seconds, named) in [([3, 0], 0, 1), ([2, 0], 0, 0), ([3, 3], 0, 0), ([3, 0], 12, 0)] {
+        let mut silent = super::handshakes::SilentBackends::default();
+        let backends = service.backends.iter().map(|backend| (service.key(), backend.key()));
+        silent.update(cluster.now, backends.zip(counts), |_| true);
+        silent.update(cluster.now + Duration::from_secs(seconds), [], |_| true);
+        let silent = silent.backends().collect();
+        let reports = Reports { local: LOCAL, own: vec![], refused: [].into(), silent, peers: vec![], is_complete: true };
+        let found = judge_services(cluster.now, &cluster.effective.services, cluster.exchange.overrides(), reports);
+        assert_eq!(found.failures.len(), named, "{counts:?} after {seconds} s: {found:?}");
     }
 }
 

@@ -120,10 +120,15 @@ pub(super) async fn explain_flow(handle: &MemberHandle, flow: FlowQuery) -> Expl
         explain.verdict.push_str(&format!("; the recorded backend is {backend}"));
     }
     if !held.is_empty() && held.values().all(|held| held.dormant) {
-        explain.verdict.push_str(
-            "; the record is dormant, because the connection has been idle for longer than idle_timeout, and its next \
-             packet wakes it",
-        );
+        let or_gone = if service.is_some_and(|service| service.method == Method::Snat) {
+            ", or its server seems to have closed it"
+        } else {
+            ""
+        };
+        explain.verdict.push_str(&format!(
+            "; the record is dormant, because the connection has outlasted idle_timeout{or_gone}; the client's next \
+             packet wakes it"
+        ));
     }
     if let Some(service) = service {
         for remark in balance_remarks(&status, service, &facts, held.is_empty()) {

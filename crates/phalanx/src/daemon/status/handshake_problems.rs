@@ -60,7 +60,8 @@ async fn collect(counter: &Arc<HandshakeCounter>, peers: &Peers) -> Reports {
     };
     let peers = replies.into_iter().map(|(_, evidence)| evidence).collect();
     let refused = lock(&counter.refusals).keys().copied().collect();
-    Reports { local: counter.local, own, refused, peers, is_complete: missing.is_empty() }
+    let silent = lock(&counter.silent).backends().collect();
+    Reports { local: counter.local, own, refused, silent, peers, is_complete: missing.is_empty() }
 }
 
 fn failure(((service, backend), detail): ((String, Option<BackendKey>), String)) -> Condition {

@@ -14,6 +14,7 @@ use phalanx_status::handshakes::{Evidence, Ledger, Tally, Watcher, is_opening};
 use super::services::service_directory;
 use super::{DaemonState, Status, lock, run_blocking};
 use crate::daemon::peer_rpc::Responder;
+use crate::daemon::policy::handshakes::SilentBackends;
 
 /// The pause between two scans is 20 times the duration of one, within these bounds. After a pause of more than a
 /// second, some retried handshakes look abandoned.
@@ -38,6 +39,7 @@ pub(in crate::daemon) struct HandshakeCounter {
     pub(super) ledger: Mutex<Ledger>,
     /// When a backend of each service last refused a SYN, within the evidence's longest span.
     pub(super) refusals: Mutex<HashMap<ServiceKey, Instant>>,
+    pub(super) silent: Mutex<SilentBackends>,
     waiting_clients: Mutex<Vec<(IpAddr, IpAddr)>>,
     scans: Mutex<Scans>,
 }
@@ -63,6 +65,7 @@ impl HandshakeCounter {
             started: Instant::now(),
             ledger: Mutex::default(),
             refusals: Mutex::default(),
+            silent: Mutex::default(),
             waiting_clients: Mutex::default(),
             scans: Mutex::default(),
         });
@@ -125,11 +128,14 @@ impl HandshakeCounter {
         refusals.retain(|_, at| now < *at + EVIDENCE_LASTS);
         refusals.extend(refused.keys().map(|(service, _)| (*service, now)));
         drop(refusals);
-        let refused = refused.into_iter();
+        let in_use = backends_in_use(&status);
+        let ignored = self.shared.completed_handshakes.take_ignored();
+        let by_key = ignored.iter().map(|((service, id), count)| ((*service, BackendKey::of(id)), *count));
+        lock(&self.silent).update(now, by_key, |one| in_use.get(one) == Some(&true));
+        let refused = refused.into_iter().chain(ignored);
         let refused =
             refused.map(|((service, id), count)| ((service, BackendKey::of(&id)), Tally::refused(count)));
         let failed = failed.chain(refused);
-        let in_use = backends_in_use(&status);
         let second = now.duration_since(self.started).as_secs();
         lock(&self.ledger).update(second, completed.chain(failed), |one| in_use.get(one).copied());
     }

@@ -99,6 +99,7 @@ impl Source {
         push(&metrics::RESET_PROBES, &["failed"], status.counters.probes.failed);
         push(&metrics::RESETS_UNANSWERED, &[], status.counters.probes.unanswered);
         push(&metrics::SYN_RETRIES, &["refused"], status.counters.retries.refused);
+        push(&metrics::SYN_RETRIES, &["silent"], status.counters.retries.silent);
         push(&metrics::SYN_RETRIES, &["occupied"], status.counters.retries.occupied);
         push(&metrics::SERVER_PROBES, &[], status.counters.server_probes.sent);
         push(&metrics::SERVER_PROBES_ENDED, &[], status.counters.server_probes.ended);

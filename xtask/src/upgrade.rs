@@ -44,6 +44,8 @@ enum Release {
     V0_5,
     #[value(name = "0.6")]
     V0_6,
+    #[value(name = "0.7")]
+    V0_7,
 }
 
 impl Release {
@@ -55,6 +57,7 @@ impl Release {
             Self::V0_4 => "e44e9ec5",
             Self::V0_5 => "d82f4eb9",
             Self::V0_6 => "2b3d0fc7",
+            Self::V0_7 => "e3f6c480",
         }
     }
 

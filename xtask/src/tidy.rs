@@ -35,9 +35,11 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("phalanx-forwarder-rawsock", &["phalanx-flow", "phalanx-forwarder", "phalanx-netlink"]),
     ("phalanx-forwarder-xdp", &["phalanx-flow", "phalanx-forwarder", "phalanx-netlink"]),
     ("phalanx-control", &["phalanx-flow", "phalanx-membership", "phalanx-replication", "phalanx-forwarder"]),
+    ("phalanx-fitness", &["phalanx-control", "phalanx-flow", "phalanx-forwarder", "phalanx-membership"]),
     (
         "phalanx-sim",
         &[
+            "phalanx-fitness",
             "phalanx-flow",
             "phalanx-membership",
             "phalanx-replication",
@@ -81,6 +83,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "phalanx-advertise",
         &[
+            "phalanx-fitness",
             "phalanx-admin",
             "phalanx-bgp",
             "phalanx-config",
@@ -124,6 +127,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "phalanx",
         &[
+            "phalanx-fitness",
             "phalanx-admin",
             "phalanx-admin-server",
             "phalanx-advertise",
@@ -167,6 +171,7 @@ const CORES: &[&str] = &[
     "phalanx-replication",
     "phalanx-catalog",
     "phalanx-control",
+    "phalanx-fitness",
     "phalanx-bgp",
 ];
 

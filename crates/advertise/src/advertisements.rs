@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use phalanx_admin::{Announcement, PlannedWithdrawal, VipStatus};
 use phalanx_config::{AddressRole, Placement};
+use phalanx_fitness::routers::{RouterPath, RouterState};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_status::named;
 
 use crate::client_link::ClientLink;
-use crate::handicap::{RouterPath, RouterState};
 use crate::member_servers::{self, ServerOffer};
 use crate::takeover_delay::Delayed;
 use crate::vip_offer::{Member, Offer};
@@ -41,6 +41,19 @@ pub struct Advertisements {
     /// No service has a healthy backend.
     pub(crate) lacks_backends: bool,
     pub(crate) vips: BTreeMap<IpAddr, Advertisement>,
+}
+
+/// What a member hears on the LANs of its addresses.
+#[derive(Debug)]
+pub struct LanContact<'a> {
+    /// It has left addresses to the other side of a partition.
+    pub has_ceded: bool,
+    /// It has such LANs, and all its links to them are down.
+    pub are_links_down: bool,
+    /// It has routers there, and none answers ARP or NDP.
+    pub are_routers_silent: bool,
+    /// The interfaces on which a router answers.
+    pub answering_interfaces: BTreeSet<&'a str>,
 }
 
 /// The advertising state of one VIP.
@@ -157,15 +170,30 @@ impl Advertisements {
         self.ceded.get(&address).copied().or_else(|| self.elected(address))
     }
 
-    /// Returns true if no reply with source NAT can pass this member: it has ceded addresses to the other side of a
-    /// partition, reaches no backend, or has lost the link or the router of every source address.
-    pub fn is_cut_off(&self) -> bool {
-        let sources = || self.own_vips().map(|(_, vip)| vip).filter(|vip| vip.source_prefix.is_some());
-        let is_unreachable = |vip: &Advertisement| {
-            vip.silent_router.is_some() || matches!(vip.l2, Some(Err(Reason::LinkDown(_))))
-        };
-        sources().next().is_some()
-            && (!self.ceded.is_empty() || self.lacks_backends || sources().all(is_unreachable))
+    /// Returns what this member hears on the LANs of its addresses.
+    pub fn lan_contact(&self) -> LanContact<'_> {
+        let mut links = self.own_vips().filter_map(|(_, vip)| vip.l2.as_ref()).peekable();
+        let tests = || self.offer.router_tests.values().flatten();
+        let answering = tests().filter(|test| test.discovery == RouterState::Answering);
+        LanContact {
+            has_ceded: !self.ceded.is_empty(),
+            are_links_down: links.peek().is_some() && links.all(|l2| matches!(l2, Err(Reason::LinkDown(_)))),
+            are_routers_silent: tests().next().is_some()
+                && tests().all(|test| test.discovery == RouterState::Silent),
+            answering_interfaces: answering.map(|test| test.interface.as_str()).collect(),
+        }
+    }
+
+    /// Iterates over the VIPs for which some member answers ARP or NDP.
+    pub(crate) fn answered_vips(&self) -> impl Iterator<Item = IpAddr> {
+        self.own_vips()
+            .filter(|(_, vip)| vip.elected.is_some() && !vip.is_gateway)
+            .map(|(address, _)| *address)
+    }
+
+    /// Returns true if a router of `vip` answers some member's pings.
+    pub(crate) fn has_answered_pings(&self, vip: IpAddr) -> bool {
+        self.members.iter().any(|member| crate::router_evidence::has_answered_pings(member.router_tests(vip)))
     }
 
     /// Returns the state of this member's link to the clients of `vip`.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use phalanx_config::{Placement, PoolAdvertising, ServiceSpec};
+use phalanx_fitness::routers::RouterPath;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_membership::Digest;
@@ -17,7 +18,7 @@ use crate::backend_monitor::Backends;
 use crate::client_link::ClientLink;
 use crate::first_election::FirstElections;
 use crate::gateway_groups::Groups;
-use crate::handicap::{Handicaps, RouterPath};
+use crate::handicap::Handicaps;
 use crate::hook_state::HookOffer;
 use crate::member_servers::{OwnServer, ServerOffer, ServerState, Situation};
 use crate::router_evidence::{RouterEvidence, RouterTests};

@@ -1,4 +1,4 @@
-//! Draws conclusions from the members' tests of their routers (sans-io).
+//! Remembers the members' tests of their routers (sans-io).
 //!
 //! A router may ignore pings, or filter those for a VIP. A lost ping therefore counts only if this member has seen such
 //! a ping pass, in its own tests or in a peer's. Offers carry only the present results, so a restart of all members, one
@@ -7,11 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use phalanx_fitness::routers::{RouterPath, RouterState, RouterTest, SitePings, VipPings};
 use phalanx_flow::MemberId;
-use serde::{Deserialize, Serialize};
 
 use crate::advertisements::Advertisement;
-use crate::handicap::{RouterPath, RouterState};
 use crate::vip_offer::Member;
 
 /// A member's tests, by VIP or gateway.
@@ -20,35 +19,13 @@ pub(crate) type RouterTests = BTreeMap<IpAddr, Vec<RouterTest>>;
 /// A VIP or a gateway, and one of its routers.
 pub(crate) type Way = (IpAddr, IpAddr);
 
-/// One member's results for one router of a VIP or a gateway. This is a wire format.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RouterTest {
-    pub(crate) router: IpAddr,
-    pub(crate) interface: String,
-    /// The member's own default route names the router. Otherwise a peer's does.
-    pub(crate) is_own: bool,
-    /// The replies to ARP or NDP.
-    pub(crate) discovery: RouterState,
-    /// The replies to pings for the router itself.
-    pub(crate) pings: RouterState,
-    pub(crate) vip_pings: VipPings,
-}
-
-/// Whether the router passes the holder's pings on to the VIP. This is a wire format.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum VipPings {
-    /// The member does not hold the VIP, or has too few results.
-    #[default]
-    Undecided,
-    Passing,
-    Lost,
-}
-
 /// What this member has seen of the routers.
 #[derive(Debug, Default)]
 pub(crate) struct RouterEvidence {
     /// The router has answered a member's pings.
     has_answered: BTreeSet<Way>,
+    /// The VIPs and gateways for which a router answers a peer's pings at present.
+    peer_is_answered: BTreeSet<IpAddr>,
     /// The router has passed a holder's pings on to the VIP.
     has_passed: BTreeSet<Way>,
     /// The router has stopped doing so, and no holder's ping has passed since.
@@ -65,6 +42,8 @@ impl RouterEvidence {
         let peers = members.iter().filter(|member| member.id != local && Some(&member.site) == site);
         let of_peers = peers.filter_map(|peer| Some(&peer.offer.as_ref()?.router_tests));
         let mut current = BTreeSet::new();
+        let answered = of_peers.clone().flatten().filter(|(_, tests)| has_answered_pings(tests));
+        self.peer_is_answered = answered.map(|(address, _)| *address).collect();
         for (address, tests) in of_peers.chain([own]).flatten() {
             current.insert(*address);
             for test in tests {
@@ -110,7 +89,7 @@ impl RouterEvidence {
             Some(match test.vip_pings {
                 VipPings::Passing => false,
                 VipPings::Undecided => is_known,
-                VipPings::Lost => is_known || self.judge(*vip, test).state == RouterState::Answering,
+                VipPings::Lost => is_known || self.judge(*vip, test).answers_all(),
             })
         };
         self.misdirected =
@@ -119,17 +98,15 @@ impl RouterEvidence {
     }
 
     fn judge(&self, address: IpAddr, test: &RouterTest) -> RouterPath {
-        let state = if self.has_answered.contains(&(address, test.router)) {
-            test.discovery.max(test.pings)
-        } else {
-            test.discovery
+        let site = SitePings {
+            were_answered: self.has_answered.contains(&(address, test.router)),
+            peer_is_answered: self.peer_is_answered.contains(&address),
         };
-        RouterPath {
-            router: test.router,
-            interface: test.interface.clone(),
-            state,
-            answers_discovery: test.discovery != RouterState::Silent,
-            passes_vip: test.vip_pings == VipPings::Passing,
-        }
+        RouterPath::of(test, site)
     }
+}
+
+/// Returns true if a router answers the pings of the member with these tests.
+pub(crate) fn has_answered_pings(tests: &[RouterTest]) -> bool {
+    tests.iter().any(|test| test.pings == RouterState::Answering)
 }

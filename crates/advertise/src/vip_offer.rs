@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use phalanx_fitness::routers::{RouterState, RouterTest};
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::ServiceKey;
@@ -14,10 +15,9 @@ use phalanx_membership::{Digest, MAX_EXCEPTIONS, MemberState, MemberView, OfferS
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::Fitness;
-use crate::handicap::RouterState;
 use crate::hook_state::HookOffer;
 use crate::member_servers::{Claim, ServerOffer, ServerState};
-use crate::router_evidence::{RouterTest, RouterTests};
+use crate::router_evidence::RouterTests;
 
 /// The VIPs that one member can advertise. This is a wire format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

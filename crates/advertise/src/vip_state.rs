@@ -17,11 +17,11 @@ use std::net::IpAddr;
 
 use phalanx_bgp::Families;
 use phalanx_config::PoolAdvertising;
+use phalanx_fitness::routers::RouterPath;
 use phalanx_flow::MemberId;
 use phalanx_status::named;
 
 use crate::backend_monitor::Backends;
-use crate::handicap::RouterPath;
 
 /// The life cycle of one VIP on this member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use phalanx_flow::backend_slots::RankedBackend;
 use phalanx_flow::row_table::RankingError;
 use phalanx_flow::{BackendId, FlowEvent, FlowEventKind, FlowKey, MemberId, MemberSlot, Record};
 use phalanx_forwarder::{Forwarder, InstallError, RowSet, STALE_AFTER, ServiceKey};
-use phalanx_membership::{Digest, KeyRing, MemberState, MemberView, Release, View};
+use phalanx_membership::{Digest, KeyRing, MemberState, Release, View};
 use phalanx_replication::{
     Event as ReplicationEvent, FlowVersion, PeerError, Policy, Ranking, Replicator, ViewInput,
 };
@@ -120,6 +120,47 @@ pub struct Settings {
     pub absence_limit: Duration,
 }
 
+/// See [`Control::counters`].
+#[derive(Clone, Copy, Debug)]
+pub struct ControlCounters {
+    /// The views that had a new digest or changed the row table.
+    pub view_changes: u64,
+    /// The ended flows that were removed early, to make room in the flow table.
+    pub evicted_flows: u64,
+    /// The dormant flows that were removed early, to make room or to free their sources.
+    pub evicted_dormant_flows: u64,
+    /// The comparisons of records with peers.
+    pub repair: RepairCounters,
+    /// The probes of clients that precede a reset.
+    pub probes: ProbeCounters,
+    /// The SYNs that were tried again.
+    pub retries: RetryCounters,
+    /// The probes of servers.
+    pub server_probes: ServerProbeCounters,
+}
+
+/// See [`Control::observed`].
+#[derive(Clone, Copy, Debug)]
+pub struct Observed {
+    /// A peer is suspected, or was lost so recently that its sources are still held.
+    pub misses_members: bool,
+    /// A packet of a client or a backend has arrived after this time. Pings and echoes do not count.
+    pub last_client_packet: Option<Instant>,
+}
+
+/// Why a member has discarded records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Discard {
+    /// It was paused or cut off, so its peers may have removed these records of ended connections.
+    Absence,
+    /// It was absent for longer than its peers hold its sources, and these connections were idle.
+    LongAbsence,
+    /// Other members hold their rows.
+    OtherRows,
+    /// The cluster knows a later boot of the member, which did not have them.
+    LaterBoot,
+}
+
 /// A notification from [`Control::poll_event`], which the caller acts on or logs.
 #[derive(Debug)]
 pub enum Event {
@@ -156,6 +197,8 @@ pub enum Event {
     /// The handover has ended, and this many records were dropped because their rows now belong to other
     /// members.
     HandoverEnded(usize),
+    /// The member has discarded this many records, at least one.
+    Discarded(usize, Discard),
     /// This backend has refused or ignored a SYN, or a handshake with it is overdue and no later one has completed. The caller should
     /// check the backend.
     HandshakesStalled(ServiceKey, BackendId),
@@ -345,29 +388,25 @@ impl Control {
         &self.completed
     }
 
-    /// The number of views since startup that had a new digest or changed the row table.
-    pub const fn view_changes(&self) -> u64 {
-        self.view_changes
+    /// What the control plane observes of the member's contact with others.
+    pub fn observed(&self) -> Observed {
+        Observed {
+            misses_members: self.source_nat.held.misses_members(),
+            last_client_packet: self.traffic.last_client_packet(),
+        }
     }
 
-    /// The repair counters.
-    pub fn repair_counters(&self) -> &RepairCounters {
-        &self.scans.repair.counters
-    }
-
-    /// The counters of the probes that precede a reset.
-    pub fn probe_counters(&self) -> ProbeCounters {
-        self.scans.probes.counters
-    }
-
-    /// The counters of the SYNs that were tried again.
-    pub const fn retry_counters(&self) -> RetryCounters {
-        self.source_nat.retries.counters
-    }
-
-    /// The counters of the probes to servers.
-    pub const fn server_probe_counters(&self) -> ServerProbeCounters {
-        self.source_nat.probes.counters
+    /// The counters since startup.
+    pub fn counters(&self) -> ControlCounters {
+        ControlCounters {
+            view_changes: self.view_changes,
+            evicted_flows: self.ended.evicted,
+            evicted_dormant_flows: self.scans.dormant.evicted,
+            repair: self.scans.repair.counters,
+            probes: self.scans.probes.counters,
+            retries: self.source_nat.retries.counters,
+            server_probes: self.source_nat.probes.counters,
+        }
     }
 
     /// When each backend last recovered from a failed check.
@@ -422,7 +461,7 @@ impl Control {
         }
         if resumed.is_some_and(|boot| own.is_some_and(|own| own.boot != boot)) {
             // The cluster knows a later boot of this member, which did not have these flows.
-            forget_flows(&*self.forwarder);
+            self.events.extend(discarded(forget_flows(&*self.forwarder), Discard::LaterBoot));
             if let Err(error) = self.planner.rows.forget() {
                 self.events.push_back(Event::Unranked(error));
             }
@@ -735,8 +774,7 @@ impl Control {
         }
     }
 
-    /// Sets whether no reply with source NAT can reach this member, because it has ceded its addresses to the other side of
-    /// a partition, or has lost its links or backends. While peers are missing, that counts as its own absence.
+    /// Sets whether this member judges itself cut off from its missing peers and its clients. That counts as its own absence.
     pub const fn set_cut_off(&mut self, is_cut_off: bool) {
         self.source_nat.held.is_cut_off = is_cut_off;
     }
@@ -792,26 +830,19 @@ impl Control {
 
     /// Passes the current membership view and row tables to the replicator.
     fn update_replicator_view(&mut self, now: Instant) {
-        let view = self.view_input();
-        let (replicator, mut flows) = self.with_flows(now);
-        replicator.handle_view(now, &mut flows, view);
-        self.mark_acknowledged();
-    }
-
-    fn view_input(&self) -> ViewInput {
-        let of = |wanted: &dyn Fn(&MemberView) -> bool| -> BTreeSet<MemberId> {
-            self.view.members.iter().filter(|member| wanted(member)).map(|member| member.id).collect()
-        };
-        ViewInput {
+        let view = ViewInput {
             ranking: self.planner.rows.current(),
             previous: self.planner.rows.previous().map(|table| table as Arc<dyn Ranking>).collect(),
             pending: self.planner.rows.pending().map(|table| table as Arc<dyn Ranking>),
-            live: of(&|_| true),
+            live: self.view.members.iter().map(|member| member.id).collect(),
             suspects: self.view.suspects(),
-            caches: self.caches(),
+            caches: caches(&self.view),
             policy: self.settings.policy,
             enabled: self.settings.replication,
-        }
+        };
+        let (replicator, mut flows) = self.with_flows(now);
+        replicator.handle_view(now, &mut flows, view);
+        self.mark_acknowledged();
     }
 
     /// Restarts the idle timers of established flows if an owner has gone and no row table change will follow. That
@@ -842,9 +873,9 @@ impl Control {
             })
         };
         let is_caught_up = !self.scans.catch_up.is_active();
-        let is_cut_off =
+        let is_all_beyond_cut =
             is_caught_up && self.replicator.transfers().all(|transfer| is_beyond_cut(transfer.to));
-        let progress = Input::Progress { done: !self.transferring && is_caught_up, acked, is_cut_off };
+        let progress = Input::Progress { done: !self.transferring && is_caught_up, acked, is_all_beyond_cut };
         let (phase, action) = self.change.after(now, progress);
         self.change = phase;
         match action {
@@ -905,14 +936,24 @@ impl Control {
     }
 }
 
-/// Empties a forwarder's flow table and flow cache.
-pub fn forget_flows(forwarder: &dyn Forwarder) {
+/// Empties a forwarder's flow table and flow cache. Returns the number of records.
+pub fn forget_flows(forwarder: &dyn Forwarder) -> usize {
     let mut keys = Vec::new();
     forwarder.visit(&RowSet::All, &mut |record| keys.push(record.key));
-    for key in keys {
-        forwarder.remove(&key, 0, Duration::ZERO);
+    for key in &keys {
+        forwarder.remove(key, 0, Duration::ZERO);
     }
     forwarder.flush_cache();
+    keys.len()
+}
+
+fn discarded(records: usize, cause: Discard) -> Option<Event> {
+    (records > 0).then_some(Event::Discarded(records, cause))
+}
+
+/// The members with `cache = "all"`.
+fn caches(view: &View) -> BTreeSet<MemberId> {
+    view.members.iter().filter(|member| member.metadata.cache).map(|member| member.id).collect()
 }
 
 /// Whether the change loses members together with their records.

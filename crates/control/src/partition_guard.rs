@@ -97,9 +97,17 @@ pub(crate) struct Traffic {
     packets: u64,
     last: Option<Instant>,
     since: Option<Instant>,
+    /// The time of the last sample, and its count without pings and echoes.
+    sampled: Option<(Instant, u64)>,
+    last_client_packet: Option<Instant>,
 }
 
 impl Traffic {
+    /// A packet other than a ping or an echo has arrived after this time.
+    pub(crate) const fn last_client_packet(&self) -> Option<Instant> {
+        self.last_client_packet
+    }
+
     /// Restarts the measurement, because traffic from before a loss proves nothing.
     pub(crate) fn begin(&mut self) {
         self.since = None;
@@ -108,6 +116,12 @@ impl Traffic {
     /// Samples the counters. Returns whether to treat the lost members as suspected.
     pub(crate) fn sample(&mut self, now: Instant, counters: &Counters) -> bool {
         let packets = counters.outcomes.iter().sum::<u64>() - counters.outcome(Outcome::Passed);
+        let of_clients = packets - counters.outcome(Outcome::Echo);
+        if let Some((at, before)) = self.sampled.replace((now, of_clients))
+            && before != of_clients
+        {
+            self.last_client_packet = Some(at);
+        }
         if packets != self.packets {
             self.packets = packets;
             self.last = Some(now);

@@ -58,7 +58,7 @@ pub enum Input {
         /// Records acknowledged, summed over the transfers in progress.
         acked: usize,
         /// All receivers are at other sites, and only gossip reaches them.
-        is_cut_off: bool,
+        is_all_beyond_cut: bool,
     },
 }
 
@@ -92,8 +92,8 @@ impl Phase {
             (Self::Sending { name, acked, .. }, Input::Progress { acked: more, .. }) if more != acked => {
                 (Self::Sending { name, acked: more, since: now }, Action::Nothing)
             }
-            (Self::Sending { name, since, .. }, Input::Progress { is_cut_off, .. })
-                if now >= since + if is_cut_off { CUT_OFF_AFTER } else { STUCK_AFTER } =>
+            (Self::Sending { name, since, .. }, Input::Progress { is_all_beyond_cut, .. })
+                if now >= since + if is_all_beyond_cut { CUT_OFF_AFTER } else { STUCK_AFTER } =>
             {
                 (Self::Reported { name }, Action::ReportStuck(name))
             }
@@ -121,8 +121,8 @@ mod tests {
         let fresh = sending(one, 5, now);
         let old = sending(one, 5, now - STUCK_AFTER);
         let pending = Input::Pending;
-        let progress = |done, acked| Input::Progress { done, acked, is_cut_off: false };
-        let cut_off = Input::Progress { done: false, acked: 5, is_cut_off: true };
+        let progress = |done, acked| Input::Progress { done, acked, is_all_beyond_cut: false };
+        let cut_off = Input::Progress { done: false, acked: 5, is_all_beyond_cut: true };
         let waiting = sending(one, 5, now - CUT_OFF_AFTER);
         let nothing = Action::Nothing;
         let table = [

@@ -63,6 +63,8 @@ pub struct BackendCheck {
     pub failing_since: Option<Instant>,
     /// The latest check failed without a reply from the backend.
     pub is_silent: bool,
+    /// The start of the last check to which the backend replied in any way.
+    pub last_reply_at: Option<Instant>,
     /// When the backend became unhealthy. `None` in the other states.
     pub down_since: Option<SystemTime>,
     /// The duration of the last check that had a result.
@@ -85,6 +87,7 @@ impl BackendCheck {
             last_success_at: None,
             failing_since: None,
             is_silent: false,
+            last_reply_at: None,
             down_since: None,
             last_duration: None,
             tracker,
@@ -139,6 +142,9 @@ impl BackendCheck {
             }
         };
         self.is_silent = event == Event::TimedOut;
+        if !self.is_silent {
+            self.last_reply_at = Some(began);
+        }
         self.advance(event, thresholds)
     }
 

@@ -61,6 +61,9 @@ pub struct Config {
     pub has_no_services: bool,
     /// The initial value of [`crate::Membership::set_awaits_health_checks`].
     pub awaits_health_checks: bool,
+    /// The members that took over when this one last left. For this long after its start, it forms no cluster unless it
+    /// knows one of them, because they may be restarting with its connections.
+    pub successors: (Vec<MemberId>, Duration),
 }
 
 impl Config {
@@ -84,6 +87,7 @@ impl Config {
             waits_for_table_memory: false,
             has_no_services: false,
             awaits_health_checks: false,
+            successors: (Vec::new(), Duration::ZERO),
         }
     }
 

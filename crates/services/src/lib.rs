@@ -27,6 +27,7 @@ mod override_store;
 mod protocol;
 mod resolution;
 mod store;
+mod successors;
 mod surprises;
 mod writer;
 

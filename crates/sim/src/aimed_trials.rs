@@ -12,8 +12,8 @@ use phalanx_forwarder::engine::TableLimits;
 use rand::RngExt as _;
 
 use crate::schedule::Change::{
-    Adopt, Arrivals, BackendAdd, BackendDrain, BackendFail, BackendIgnores, BackendRefuses, BackendRejects, Burst,
-    ChecksFail, Crash, CrashDaemon, Flood, ForgedReplies, ForgedRequests, Heal, Leave, ListenersCome,
+    Adopt, Arrivals, BackendAdd, BackendDrain, BackendFail, BackendIgnores, BackendRefuses, BackendRejects,
+    Burst, ChecksFail, Crash, CrashDaemon, Flood, ForgedReplies, ForgedRequests, Heal, Leave, ListenersCome,
     ListenersGo, Rehash, ServersReset, StallDaemon, Start, StraySyns, Unplug,
 };
 use crate::schedule::{Change, Schedule};
@@ -113,7 +113,12 @@ pub const SOURCE_NAT_TRIALS: [Trial; 17] = [
     Trial {
         name: "listeners,reboot",
         changes: |draw| {
-            vec![(0, ListenersCome(200)), (3_000, Crash(draw.first)), (11_000, Start(draw.first)), (90_000, Heal)]
+            vec![
+                (0, ListenersCome(200)),
+                (3_000, Crash(draw.first)),
+                (11_000, Start(draw.first)),
+                (90_000, Heal),
+            ]
         },
     },
     Trial {

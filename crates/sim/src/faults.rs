@@ -140,6 +140,12 @@ pub enum Fault {
     VotesForged,
     /// Members do not tell their peers which services they reach.
     ServesUnanswered,
+    /// A member that has lost a peer concludes from failing checks that it is cut off.
+    FailingChecksIsolate,
+    /// A member whose pings the router ignores disregards that the router forwards its pings to a VIP.
+    PingsBelieved,
+    /// A member does not compare its gateway with its peers'.
+    GatewayUntested,
     /// A live record binds a SYN although its backend has failed.
     FailureIgnored,
     /// Dormant records expire at once.
@@ -201,6 +207,10 @@ impl Fault {
 
     /// The faults that the aimed trials with source NAT expose.
     pub const SOURCE_NAT: [Self; 3] = [Self::AnswerNotAwaited, Self::SynSkipsBackup, Self::SourceNotClaimed];
+
+    /// The faults that runs in unusual surroundings expose.
+    pub const SURROUNDINGS: [Self; 3] =
+        [Self::FailingChecksIsolate, Self::PingsBelieved, Self::GatewayUntested];
 
     /// The faults that runs with coordination expose.
     pub const COORDINATION: [Self; 4] =
@@ -274,6 +284,9 @@ impl Fault {
             Self::ProbesLost => "probes-lost",
             Self::VotesForged => "votes-forged",
             Self::ServesUnanswered => "serves-unanswered",
+            Self::FailingChecksIsolate => "failing-checks-isolate",
+            Self::PingsBelieved => "pings-believed",
+            Self::GatewayUntested => "gateway-untested",
         }
     }
 
@@ -285,6 +298,7 @@ impl Fault {
             .chain(Self::NAT)
             .chain(Self::SOURCE_NAT)
             .chain(Self::COORDINATION)
+            .chain(Self::SURROUNDINGS)
             .chain([
                 Self::AbsenceIgnored,
                 Self::AffinityIgnored,

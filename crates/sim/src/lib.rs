@@ -31,4 +31,5 @@ pub mod schedule;
 pub mod settings;
 pub mod shrink_schedule;
 pub mod site_incidents;
+pub mod surroundings;
 pub mod world;

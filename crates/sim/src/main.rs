@@ -49,6 +49,9 @@ struct Cli {
     /// Set overrides, fail backends and break members' paths to them, so that members must decide together.
     #[arg(long, conflicts_with = "catalog")]
     coordination: bool,
+    /// Apply single faults while the router ignores pings or the checks of working servers fail, and let gateways die.
+    #[arg(long, conflicts_with_all = ["catalog", "coordination"])]
+    surroundings: bool,
     /// The forwarding method. With nat, replies pass an arbitrary member, and drained TCP backends are removed. With snat,
     /// backends have sockets for the translated tuples.
     #[arg(long, default_value = "gue", value_parser = ["gue", "nat", "snat"], conflicts_with_all = ["consistency", "losses", "incidents"])]
@@ -154,6 +157,7 @@ fn main() -> ExitCode {
         more_backups: usize::from(cli.backups) - 1,
         catalog: cli.catalog,
         coordination: cli.coordination,
+        surroundings: cli.surroundings,
         nat: cli.method == "nat",
         snat: cli.method == "snat",
         firewalls: cli.firewalls,
@@ -351,6 +355,7 @@ fn replay_arguments(options: &Options) -> String {
     for (given, word) in [
         (options.catalog, " --catalog"),
         (options.coordination, " --coordination"),
+        (options.surroundings, " --surroundings"),
         (options.nat, " --method nat"),
         (options.snat, " --method snat"),
         (options.firewalls, " --firewalls"),
@@ -404,6 +409,7 @@ fn faults(cli: &Cli, options: Options) -> ExitCode {
     let all: &[Fault] = match options {
         Options { catalog: true, .. } => &Fault::CATALOG,
         Options { coordination: true, .. } => &Fault::COORDINATION,
+        Options { surroundings: true, .. } => &Fault::SURROUNDINGS,
         Options { nat: true, .. } => &Fault::NAT,
         Options { snat: true, .. } => &Fault::SOURCE_NAT,
         Options { affinity: true, .. } => &[Fault::AffinityIgnored],

@@ -40,6 +40,8 @@ pub struct Options {
     pub catalog: bool,
     /// Set overrides and break paths to backends, instead of applying random changes.
     pub coordination: bool,
+    /// Apply single faults in [unusual surroundings](crate::surroundings), instead of random changes.
+    pub surroundings: bool,
     /// Forward by NAT.
     pub nat: bool,
     /// See [`Settings::with_source_nat`].
@@ -85,6 +87,7 @@ impl Options {
             Some(incident) => incident.schedule(settings),
             None if let Some(trial) = self.trial => trial.schedule(settings),
             None if self.catalog => catalog_schedule::generate(settings),
+            None if self.surroundings => crate::surroundings::generate(settings),
             None if self.coordination => coordination_schedule::generate(settings),
             None if self.rounds.is_some() => Schedule::new(),
             None if self.chaos.is_some() => consistency_comparison::schedule(settings, Vec::new()),
@@ -126,7 +129,8 @@ impl Options {
             replication: !self.no_replication,
             backups: 1 + self.more_backups,
             fault: self.fault,
-            coordination: self.coordination,
+            coordination: self.coordination || self.surroundings,
+            surroundings: self.surroundings,
             nat: self.nat,
             firewalls: self.firewalls,
             affinity: self.affinity || self.balance.affinity_timeout.is_some(),

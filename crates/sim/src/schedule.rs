@@ -89,6 +89,8 @@ pub enum Change {
     Catalog(CatalogChange),
     /// An operator sets an override, or a member's path to the backends changes.
     Coordination(CoordinationChange),
+    /// The router, the checks or a member's gateway change.
+    Surrounding(crate::surroundings::SurroundingChange),
 }
 
 impl Change {
@@ -135,6 +137,7 @@ impl Change {
             Self::BackendIgnores(..) => "backend ignores",
             Self::ServersReset => "servers reset",
             Self::ForgedReplies | Self::ForgedRequests => "forged segments",
+            Self::Surrounding(_) => "surroundings",
             Self::Catalog(_) => "catalog",
             Self::Coordination(_) => "override or broken path",
         }
@@ -183,6 +186,7 @@ impl fmt::Display for Change {
             Self::BackendRejects(backend, time) => write!(f, "b{backend} rejects SYNs by ICMP for {time:?}"),
             Self::BackendIgnores(backend, time) => write!(f, "b{backend} drops SYNs for {time:?}"),
             Self::ListenersCome(flows) => write!(f, "{flows} clients connect, and only listen"),
+            Self::Surrounding(change) => change.fmt(f),
             Self::ListenersGo => write!(f, "the listening clients close"),
             Self::ServersReset => write!(f, "the servers reset every other connection"),
             Self::ForgedReplies => write!(f, "every source gets forged segments"),

@@ -168,6 +168,8 @@ pub struct Settings {
     pub catalog: bool,
     /// The members exchange overrides, vote on resets, demote themselves, and withdraw their VIPs before they leave.
     pub coordination: bool,
+    /// With `coordination`, the router may ignore pings, checks may fail, and gateways may die.
+    pub surroundings: bool,
     /// The services use NAT instead of GUE, and the TCP services remove a backend instead of draining it.
     pub nat: bool,
     /// The services use source NAT, and all clients use TCP.
@@ -267,6 +269,7 @@ impl Settings {
             is_trial: false,
             catalog: false,
             coordination: false,
+            surroundings: false,
             nat: false,
             snat: false,
             firewalls: false,

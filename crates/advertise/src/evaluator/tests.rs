@@ -2,10 +2,10 @@
 
 mod member_servers;
 
+use phalanx_fitness::routers::{RouterState, RouterTest, VipPings};
+
 use super::*;
 use crate::Restriction;
-use crate::handicap::RouterState;
-use crate::router_evidence::{RouterTest, VipPings};
 use crate::vip_offer::tests::{address, member};
 
 /// Members 1 to `count`, which start with VIP 0 and can advertise by both methods.

@@ -37,12 +37,6 @@ impl Control {
         self.planner.awaits_merge = awaits_merge(has_waited, facts);
         self.planner.awaits_merge != has_waited
     }
-
-    pub(super) fn await_merge_if_due(&mut self, now: Instant) {
-        if self.update_awaited_merge(now) {
-            self.install();
-        }
-    }
 }
 
 #[cfg(test)]
@@ -59,8 +53,8 @@ mod tests {
             ("is plugged in again", true, alone, true),
             ("has merged", true, Facts { is_apart: false, ..alone }, false),
             ("finds no peer", true, Facts { has_steady_traffic: true, ..alone }, false),
-            ("serves although its checks fail", true, Facts { has_steady_traffic: true, ..cut_off }, false),
-            ("has peers, but no backends", false, Facts { is_apart: false, ..cut_off }, false),
+            ("serves although it seems cut off", true, Facts { has_steady_traffic: true, ..cut_off }, false),
+            ("has merged, and the verdict lags", false, Facts { is_apart: false, ..cut_off }, false),
         ] {
             assert_eq!(awaits_merge(has_waited, facts), expected, "{name}");
         }

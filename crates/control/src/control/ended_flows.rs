@@ -45,7 +45,7 @@ pub(super) struct EndedFlows {
     needed: Deadlines,
     /// The last turn left flows that are due.
     pub(super) is_late: bool,
-    evicted: u64,
+    pub(super) evicted: u64,
 }
 
 /// One version of an ended flow.
@@ -135,11 +135,6 @@ impl EndedFlows {
 }
 
 impl Control {
-    /// The number of ended flows that were removed early, to make room in the flow table.
-    pub const fn evicted_flows(&self) -> u64 {
-        self.ended.evicted
-    }
-
     /// Removes the flows whose linger time is over.
     pub(super) fn expire_ended_flows(&mut self, now: Instant) {
         let current = self.ended.slot_of(now, Duration::ZERO);

@@ -19,12 +19,6 @@ impl Control {
         self.planner.set_settled(self.calm_since.is_some_and(|since| now >= since + CALM_FOR))
     }
 
-    pub(super) fn settle_if_due(&mut self, now: Instant) {
-        if self.update_settled(now) {
-            self.install();
-        }
-    }
-
     /// Whether all members use the same row table and answer, and no change or merge is pending.
     fn is_calm(&self) -> bool {
         !self.transferring

@@ -17,7 +17,7 @@ use server_probes::ServerProbes;
 use syn_retries::SynRetries;
 
 /// All concerns of source NAT.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct SourceNat {
     pub(super) retries: SynRetries,
     pub(super) probes: ServerProbes,

@@ -13,7 +13,7 @@ use phalanx_flow::score::Scoring;
 use phalanx_flow::{FlowFlags, FlowSeed, Method, Record};
 use phalanx_forwarder::engine::{Clock, TableLimits};
 use phalanx_forwarder::{FlowTable as _, Handoff, ServiceSettings};
-use phalanx_membership::{ChangeRequest, MemberState, Metadata};
+use phalanx_membership::{ChangeRequest, MemberState, MemberView, Metadata};
 use phalanx_replication::TransferPlan;
 use phalanx_testkit::conformance::frames::frame;
 use phalanx_testkit::in_memory::MemoryForwarder;
@@ -445,11 +445,11 @@ fn next_comparison_restores_records_that_one_holder_lost() {
     assert_eq!(cluster.held(), 0, "negative control: nothing is restored before the comparison");
     cluster.pass(Duration::from_secs(5));
     assert_eq!(cluster.held(), usize::from(FLOWS));
-    let repaired: u64 = cluster.members.values().map(|(control, _)| control.repair_counters().records).sum();
+    let repaired: u64 = cluster.members.values().map(|(control, _)| control.counters().repair.records).sum();
     assert!(repaired >= u64::from(FLOWS));
     // A second comparison finds nothing to repair.
     cluster.pass(REPAIR_EVERY + 4 * TICK);
-    let again: u64 = cluster.members.values().map(|(control, _)| control.repair_counters().records).sum();
+    let again: u64 = cluster.members.values().map(|(control, _)| control.counters().repair.records).sum();
     assert_eq!(again, repaired);
 }
 

@@ -4,11 +4,11 @@ use std::time::Instant;
 
 use super::Control;
 
-const TASKS: [fn(&mut Control, Instant); 16] = [
+const TASKS: [fn(&mut Control, Instant); 14] = [
     Control::report_if_due,
     |control, _| control.report_if_preallocated(),
     Control::read_counters_if_due,
-    Control::expire_if_due,
+    Control::update_plan_if_due,
     Control::run_scans,
     Control::retransmit_if_due,
     Control::end_handover_if_due,
@@ -18,8 +18,6 @@ const TASKS: [fn(&mut Control, Instant); 16] = [
     Control::forget_backends_if_due,
     Control::leave_if_due,
     Control::evict_flows_if_due,
-    Control::settle_if_due,
-    Control::await_merge_if_due,
     |control, now| control.with_context(now, |_, source_nat, context| source_nat.handle_timeout(context)),
 ];
 
@@ -32,8 +30,12 @@ impl Control {
         }
     }
 
-    fn expire_if_due(&mut self, now: Instant) {
-        if self.planner.expire(now) {
+    /// Installs the changes of the forwarding plan that only time causes.
+    fn update_plan_if_due(&mut self, now: Instant) {
+        let has_expired = self.planner.expire(now);
+        let is_settled_changed = self.update_settled(now);
+        let is_wait_changed = self.update_awaited_merge(now);
+        if has_expired || is_settled_changed || is_wait_changed {
             self.install();
         }
     }

@@ -64,7 +64,7 @@ pub struct Rows {
     /// Whether the membership view has legacy members (version 0.1).
     has_legacy: bool,
     /// Half of the other members are treated as suspected, which suggests that our site is partitioned.
-    is_cut_off: bool,
+    half_are_unresponsive: bool,
 }
 
 impl Rows {
@@ -94,7 +94,7 @@ impl Rows {
             boots: BTreeMap::new(),
             view_digest: 0,
             has_legacy: false,
-            is_cut_off: false,
+            half_are_unresponsive: false,
         })
     }
 
@@ -133,13 +133,15 @@ impl Rows {
         }
         // Unknown flows go to suspected previous owners and backups. A connection that began elsewhere thus waits for
         // the link to return.
-        let previous = previous.or(self.is_cut_off.then_some(&self.rows));
+        let previous = previous.or(self.half_are_unresponsive.then_some(&self.rows));
         (members, previous.map(Arc::clone))
     }
 
     /// Whether the other side of a partition may have records.
     pub(super) fn may_be_partitioned(&self) -> bool {
-        self.lost.suspected(self.boots.len()).is_some() || self.other_side.is_some() || self.is_cut_off
+        self.lost.suspected(self.boots.len()).is_some()
+            || self.other_side.is_some()
+            || self.half_are_unresponsive
     }
 
     /// The destinations of hand-offs, by member slot.
@@ -223,7 +225,7 @@ impl Rows {
             }
         }
         self.has_legacy = view.members.iter().any(|member| member.predates(Release::V0_2));
-        self.is_cut_off = !view.assumes_isolated && view.half_are_unresponsive(self.local);
+        self.half_are_unresponsive = !view.assumes_isolated && view.half_are_unresponsive(self.local);
         self.view_digest = view.digest.0;
         self.lost.remove(|id| view.get(id).is_some_and(|member| member.known));
         self.track_other_side(view)?;

@@ -256,7 +256,7 @@ impl Driver {
             } else {
                 self.step_down(&mut elector, writer).await.err()
             };
-            if error.is_none() && self.is_cut_off() {
+            if error.is_none() && self.has_lost_api_server() {
                 self.unlisted.replace(WATCHES.into());
                 self.reconnections.send_replace(());
             }
@@ -285,7 +285,7 @@ impl Driver {
     }
 
     /// Returns true if requests for the Lease get no reply. They show that much sooner than a silent watch does.
-    fn is_cut_off(&self) -> bool {
+    fn has_lost_api_server(&self) -> bool {
         matches!(self.errors.borrow().get(&Part::Lease), Some(Error::Unreachable(_)))
     }
 
@@ -396,7 +396,7 @@ impl Driver {
 
     fn is_current(&self) -> bool {
         let has_failed = |part| self.errors.borrow().contains_key(part);
-        !self.is_cut_off() && self.unlisted.borrow().is_empty() && !WATCHES.iter().any(has_failed)
+        !self.has_lost_api_server() && self.unlisted.borrow().is_empty() && !WATCHES.iter().any(has_failed)
     }
 
     fn report(&self, part: Part, error: Option<Error>) {

@@ -28,6 +28,8 @@ const HEALTH_CHECK_WAIT: Duration = Duration::from_secs(5);
 pub enum JoinWait {
     /// A reply from a seed, until [`crate::Config::bootstrap_wait`] has passed.
     Seeds,
+    /// One of the [successors](crate::Config::successors).
+    Successor(MemberId),
     /// The end of a sign that the cluster is running without this member.
     Cluster(Sign),
     /// This joiner with a lower ID, which is the one to form the cluster.
@@ -50,6 +52,11 @@ impl JoinWait {
         const QUIC: &str = "check that firewalls allow UDP on cluster.transfer_port in both directions";
         match self {
             Self::Seeds => "no active member has replied yet; this member forms a cluster when cluster.bootstrap_wait has passed".to_owned(),
+            Self::Successor(id) => format!(
+                "this member has just left its connections to member {}, which may be restarting with them; it forms no \
+                 cluster of its own until 30 s after that",
+                name(*id)
+            ),
             Self::Cluster(sign) => format!("this member forms no cluster of its own and takes no traffic: {}", sign.describe(name)),
             Self::Founder(id) => format!(
                 "no member is active, and member {} has not formed the cluster yet; its status says why",
@@ -195,8 +202,14 @@ impl Membership {
         let (waited, wait) = (now.saturating_duration_since(self.started), self.config.bootstrap_wait);
         // A resuming member goes first, because the joiners see it as active.
         let founder = self.peers().next().filter(|lowest| lowest.id < self.config.id && !self.is_resuming());
+        let (successors, awaited_for) = &self.config.successors;
+        let misses_successors = waited < *awaited_for
+            && !self.is_resuming()
+            && !self.peers().any(|member| successors.contains(&member.id));
         if waited < wait {
             Step::Wait(JoinWait::Seeds)
+        } else if let Some(successor) = successors.first().filter(|_| misses_successors) {
+            Step::Wait(JoinWait::Successor(*successor))
         } else if let Some(sign) = self.joining.signs.current(now).find(|sign| self.counts(now, sign)) {
             Step::Wait(JoinWait::Cluster(sign.clone()))
         } else if let Some(sign) = self

@@ -143,6 +143,23 @@ fn observed_sign_keeps_a_member_out_only_if_it_shows_a_running_cluster() {
 }
 
 #[test]
+fn member_that_has_just_left_forms_no_cluster_until_it_knows_a_successor_or_the_wait_ends() {
+    for does_successor_start in [true, false] {
+        let mut cluster = empty(1);
+        cluster.add(Config { successors: (vec![MemberId(2)], 25 * SECOND), ..lan(1) }).unwrap();
+        cluster.run_for(10 * SECOND);
+        assert_eq!(wait_of(&cluster, 0), Some(JoinWait::Successor(MemberId(2))));
+        if does_successor_start {
+            cluster.add(lan(2)).unwrap();
+        }
+        cluster.run_for(10 * SECOND);
+        assert_eq!(is_active(&cluster, 0), does_successor_start);
+        cluster.run_for(10 * SECOND);
+        assert!(is_active(&cluster, 0));
+    }
+}
+
+#[test]
 fn joining_member_says_what_it_waits_for() {
     let mut cluster = empty(1);
     cluster.add(Config { hold_joining: true, ..lan(1) }).unwrap();

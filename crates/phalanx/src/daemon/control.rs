@@ -252,6 +252,8 @@ impl ControlDriver {
         self.core.end_half_closed_connections();
         self.connection_log.write(self.core.take_ended_connections());
         self.connection_log.flush().await;
+        let successors = policy::leave::successors(self.core.view(), self.state.file().member.id);
+        self.leave.store_successors(successors.collect()).await;
         if !self.leave.is_hurried {
             self.advertising.hooks.finish().await;
         }
@@ -444,11 +446,12 @@ impl ControlDriver {
     }
 
     fn publish_status(&mut self, now: Instant) {
-        self.log.counters.evicted_flows = self.core.evicted_flows();
-        self.log.counters.evicted_dormant_flows = self.core.evicted_dormant_flows();
-        self.log.counters.probes = self.core.probe_counters();
-        self.log.counters.retries = self.core.retry_counters();
-        self.log.counters.server_probes = self.core.server_probe_counters();
+        let counters = self.core.counters();
+        self.log.counters.evicted_flows = counters.evicted_flows;
+        self.log.counters.evicted_dormant_flows = counters.evicted_dormant_flows;
+        self.log.counters.probes = counters.probes;
+        self.log.counters.retries = counters.retries;
+        self.log.counters.server_probes = counters.server_probes;
         self.log.counters.is_behind = self.monitors.check_load(now, &self.core, &self.links);
         let status = Status {
             counters: self.log.counters.clone(),

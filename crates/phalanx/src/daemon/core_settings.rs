@@ -11,6 +11,7 @@ use phalanx_flow::score::{Best, Scoring};
 use phalanx_forwarder::Handoff;
 use phalanx_membership::{Config as MembershipConfig, KeyRing};
 use phalanx_replication::Policy;
+use phalanx_services::StateDirectory;
 
 use super::reconcile::Desired;
 use super::restart_checkpoint::Resumed;
@@ -75,7 +76,11 @@ pub(super) fn planner(config: &Config, keys: &KeyRing) -> PlannerSettings {
     }
 }
 
-pub(super) fn membership(desired: &Desired, resumed: Option<&Resumed>) -> MembershipConfig {
+pub(super) fn membership(
+    desired: &Desired,
+    resumed: Option<&Resumed>,
+    directory: Option<&StateDirectory>,
+) -> MembershipConfig {
     let configuration = desired.configuration();
     let config = configuration.file();
     let now_us =
@@ -99,6 +104,7 @@ pub(super) fn membership(desired: &Desired, resumed: Option<&Resumed>) -> Member
         waits_for_table_memory: true,
         has_no_services: configuration.configured.services.is_empty(),
         awaits_health_checks: desired.join_wait,
+        successors: directory.map(|directory| directory.successors(now_us / 1_000)).unwrap_or_default(),
         ..MembershipConfig::new(config.member.id, config.gossip_address(), configuration.sources.keys.clone())
     }
 }

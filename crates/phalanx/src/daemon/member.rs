@@ -82,6 +82,7 @@ impl Member {
         let effective = state.effective();
         let keys = &state.desired().configuration().sources.keys;
         let StoredState {
+            directory,
             problems,
             catalog,
             catalog_driver,
@@ -102,7 +103,8 @@ impl Member {
         let (senders, inboxes) = inboxes::channels();
         let peers = Peers::start(file.member.id, identity, file.transfer_address(), senders.peers)?;
         let lease = Arc::new(Lease::default());
-        let membership = self.start_membership(&lease, &problems, senders.membership)?;
+        let membership =
+            self.start_membership(&lease, &problems, directory.as_deref(), senders.membership)?;
         membership.relay_over(&peers);
         let cookie = keys.cookies().next().unwrap_or_default();
         let servers = MemberServers::start(file, &effective.services, &problems, cookie)?;
@@ -193,7 +195,7 @@ impl Member {
             "phalanx started"
         );
         let exchange = OverrideExchange::new(Instant::now(), overrides);
-        let reachability = Reachability::new(file, problems.clone())?;
+        let reachability = Reachability::new(problems.clone())?;
         let control = ControlDriver {
             monitors: Monitors::new(file.member.id, &problems),
             log: EventLog::new(file.member.address, problems.clone()),
@@ -226,7 +228,7 @@ impl Member {
             reachability,
             advertising,
             nat_replies: NatReplyExchange::default(),
-            leave: Leave::default(),
+            leave: Leave::new(directory),
             checkpoint: restart_checkpoint::Writer::new(self.is_pinned),
             finished: senders.finished,
         };
@@ -237,6 +239,7 @@ impl Member {
         &self,
         lease: &Arc<Lease>,
         problems: &Problems,
+        directory: Option<&phalanx_services::StateDirectory>,
         events: mpsc::UnboundedSender<MembershipEvent>,
     ) -> anyhow::Result<MembershipDriver> {
         let longest_lease = match self.file.forwarder.kind {
@@ -245,7 +248,7 @@ impl Member {
             ForwarderKind::Rawsock => Duration::MAX,
         };
         MembershipDriver::start(
-            core_settings::membership(self.state.desired(), self.resumed.as_ref()),
+            core_settings::membership(self.state.desired(), self.resumed.as_ref(), directory),
             ClusterProbe::start(&self.file, &self.state.effective().services, Arc::clone(&self.forwarder))?,
             Arc::clone(&self.forwarder),
             longest_lease,

@@ -154,8 +154,8 @@ async fn run_forwarder(
     let resumed = started.adopted.as_ref().and_then(|adopted| {
         let resumed = restart_checkpoint::resume(&file, &mut planner, adopted);
         if let Err(reason) = &resumed {
-            tracing::warn!(reason, "cannot resume from pinned maps; discarding their flows");
-            phalanx_control::forget_flows(&*started.forwarder);
+            let records = phalanx_control::forget_flows(&*started.forwarder);
+            tracing::warn!(reason, records, "cannot resume from pinned maps; discarding their flows");
         }
         resumed.ok()
     });

@@ -67,7 +67,7 @@ requests! {
     /// Asks for the receiver's record of the flow with this client, VIP and IP protocol number.
     Flow(SocketAddr, SocketAddr, u8) -> Option<HeldFlow>;
     /// Asks whether the receiver reaches backends of these services. Since version 0.2.
-    Serves(Vec<ServiceKey>) -> phalanx_control::self_demotion::Serves;
+    Serves(Vec<ServiceKey>) -> phalanx_fitness::Serves;
     /// Carries all of the sender's overrides: see [`WireOverrides`]. Since version 0.2.
     Overrides(Vec<WireOverride>, Appended<Vec<Option<WireIdentity>>>, Appended<Vec<WireNatOverride>>, Appended<Vec<WireBlock>>, Appended<Vec<WireSite>>) -> OverridesReply;
     /// Asks for the receiver's vote on each of these backends. Since version 0.3.
@@ -115,7 +115,7 @@ requests! {
     WatchSegments(phalanx_doctor::Watch) -> Option<[bool; 2]>;
     /// Like [`Serves`]. The receiver serves one of the second list only if it also reaches its clients, and has a route to
     /// the one that is named. Since version 0.7.
-    ServesClients(Vec<ServiceKey>, Vec<(ServiceKey, Option<IpAddr>)>) -> phalanx_control::self_demotion::Serves;
+    ServesClients(Vec<ServiceKey>, Vec<(ServiceKey, Option<IpAddr>)>) -> phalanx_fitness::Serves;
     /// Like [`PushPull`], for the directory of all sites. Since version 0.7.
     DirectoryState(Vec<u8>) -> Opaque;
     /// Has the receiver act for its site. Since version 0.7.

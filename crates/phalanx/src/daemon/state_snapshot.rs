@@ -130,11 +130,11 @@ impl Status {
             has_sole_survivor: core.planner().rows.has_sole_survivor(),
             unprotected: replicator.unprotected() as u64,
             lacks_backups: replicator.lacks_backups(now),
-            repair: *core.repair_counters(),
+            repair: core.counters().repair,
             replication: *replicator.counters(),
             replication_pending: replicator.pending() as u64,
             transfers: replicator.transfers().collect(),
-            view_changes: core.view_changes(),
+            view_changes: core.counters().view_changes,
             counters: DriverCounters::default(),
             lost: Vec::new(),
         }

@@ -12,6 +12,7 @@ use phalanx_status::Problems;
 /// The stored catalog, overrides and events, with the parts that keep them stored.
 pub(super) struct StoredState {
     pub(super) problems: Problems,
+    pub(super) directory: Option<Arc<StateDirectory>>,
     pub(super) catalog: CatalogHandle,
     pub(super) catalog_driver: CatalogDriver,
     pub(super) overrides: Overrides,
@@ -31,9 +32,10 @@ impl StoredState {
             directory.clone().map(|directory| EventStore::start(directory, problems.history().clone()));
         let event_store = events.transpose()?;
         let (catalog_driver, catalog) = CatalogDriver::load(file, directory.clone(), problems.clone());
-        let (override_store, overrides) = OverrideStore::start(directory, catalog_driver.origin());
+        let (override_store, overrides) = OverrideStore::start(directory.clone(), catalog_driver.origin());
         Ok(Self {
             problems,
+            directory,
             catalog,
             catalog_driver,
             overrides,

@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use phalanx_control::self_demotion::DemotionState;
 use phalanx_flow::{BackendIndex, Verdict};
 
 use super::{Checker, Findings};
@@ -21,12 +20,12 @@ const DEMOTED_WITHIN: Duration = Duration::from_secs(5);
 pub struct Coordinates {
     drained: BTreeSet<usize>,
     /// The members that reach no backend, and since when.
-    cut_off: BTreeMap<usize, Duration>,
+    without_backends: BTreeMap<usize, Duration>,
 }
 
 fn is_demoted(world: &World, node: usize) -> bool {
     let process = world.nodes[node].process.as_ref();
-    process.is_some_and(|process| process.coordination.demotion.state() != DemotionState::Serving)
+    process.is_some_and(|process| process.coordination.verdict.flows.better().is_some())
 }
 
 impl Checker for Coordinates {
@@ -59,15 +58,16 @@ impl Checker for Coordinates {
                 self.drained.extend(is_drain.then_some(*backend));
             }
             Change::Coordination(CoordinationChange::Unreachable(node, backends)) => {
-                self.cut_off.remove(node);
-                self.cut_off.extend((backends.len() == world.backends.len()).then_some((*node, world.now)));
+                self.without_backends.remove(node);
+                self.without_backends
+                    .extend((backends.len() == world.backends.len()).then_some((*node, world.now)));
             }
             _ => {}
         }
     }
 
     fn on_sample(&mut self, world: &World, findings: &mut Findings) {
-        for (&node, &since) in &self.cut_off {
+        for (&node, &since) in &self.without_backends {
             if world.now > since + DEMOTED_WITHIN && world.nodes[node].runs() && !is_demoted(world, node) {
                 findings.violate(format!(
                     "m{} has reached no backend since {since:?}, but keeps its flows",

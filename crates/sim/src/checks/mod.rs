@@ -10,6 +10,7 @@ pub mod dead_peer_bypass;
 pub mod failed_backends;
 pub mod foreign_segments;
 pub mod hand_off_loops;
+pub mod judgement;
 pub mod memory_leaks;
 pub mod nat_translation;
 pub mod record_placement;
@@ -123,11 +124,12 @@ pub fn all() -> Vec<Box<dyn Checker>> {
         Box::new(foreign_segments::Private::default()),
         Box::new(client_affinity::Affinity::default()),
         Box::new(coordination::Coordinates::default()),
+        Box::new(judgement::Judges::default()),
     ]
 }
 
 /// The names of all checkers, and of the errors that the simulated daemons report.
-pub const NAMES: [&str; 17] = [
+pub const NAMES: [&str; 18] = [
     "one-owner",
     "no-loop",
     "sticky",
@@ -143,6 +145,7 @@ pub const NAMES: [&str; 17] = [
     "private",
     "affinity",
     "coordinates",
+    "judges",
     "install",
     "streams",
 ];

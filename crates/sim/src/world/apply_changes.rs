@@ -157,13 +157,16 @@ impl World {
             Change::BackendRejects(backend, length) => {
                 self.backends[backend].refusal = Some((Reply::Rejection, self.now + length));
             }
-            Change::BackendIgnores(backend, length) => self.backends[backend].ignores_until = self.now + length,
+            Change::BackendIgnores(backend, length) => {
+                self.backends[backend].ignores_until = self.now + length
+            }
             Change::ListenersCome(count) => self.open_listeners(count),
             Change::ListenersGo => self.close_listeners(),
             Change::ServersReset => self.reset_at_servers(),
             Change::ForgedReplies => self.forge_replies(),
             Change::ForgedRequests => self.forge_requests(),
             Change::Catalog(ref change) => self.change_catalog(change),
+            Change::Surrounding(change) => self.change_surroundings(change),
             Change::Coordination(ref change) => self.change_coordination(change),
         }
     }

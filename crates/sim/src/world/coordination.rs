@@ -1,4 +1,4 @@
-//! Drives the exchange of overrides, the reset agreement, self-demotion and the leave sequence, as the daemon's control
+//! Drives the exchange of overrides, the reset agreement, the judgement of fitness and the leave sequence, as the daemon's control
 //! task does. Every service has `on_failure = "reset"`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,7 +8,7 @@ use phalanx_control::leave_sequence::{LeaveSequence, LeaveStep};
 use phalanx_control::overrides::{OverrideExchange, OverrideRequest, OverrideValue, Subject, WireOverrides};
 use phalanx_control::peer_replies::{NoReply, Replies, live_peers};
 use phalanx_control::reset_agreement::{ResetAgreement, ServiceBackend, Vote};
-use phalanx_control::self_demotion::{Outage, SelfDemotion, Serves};
+use phalanx_fitness::{Evidence, Isolation, Outage, Queries, Reports, Serves, Verdict, judge};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::{BackendKey, ServiceKey};
 
@@ -18,6 +18,7 @@ use super::node::{self, Node, TCP_PORT, VIP_V4, WALL_MS};
 use crate::coordination_schedule::CoordinationChange;
 use crate::faults::Fault;
 use crate::settings::Settings;
+use crate::surroundings::Checks;
 
 /// The daemon's intervals: of its periodic work, of a request's timeout, and of its wait after withdrawing its VIPs.
 const TURN: Duration = Duration::from_millis(250);
@@ -36,8 +37,11 @@ const SERVICE: ServiceKey =
 pub struct Coordination {
     /// The overrides.
     pub overrides: OverrideExchange,
-    /// Whether the member has demoted itself.
-    pub demotion: SelfDemotion,
+    /// What the member concludes about itself.
+    pub verdict: Verdict,
+    outage: Outage,
+    queries: Queries,
+    reports: Reports,
     resets: ResetAgreement,
     leave: LeaveSequence,
     /// Since when the member reaches no backend.
@@ -142,6 +146,10 @@ impl World {
         match input {
             Input::Turn => {
                 self.send_input(TURN, at, life, Input::Turn);
+                self.judge_fitness(at);
+                if !self.settings.coordination {
+                    return;
+                }
                 self.coordination_turn(at);
             }
             Input::Request { from, life, number, request } => {
@@ -170,31 +178,61 @@ impl World {
         self.after_coordination(at);
     }
 
-    fn coordination_turn(&mut self, at: usize) {
+    fn passes_checks(&self, at: usize) -> bool {
+        reaches_any(&self.nodes[at]) && self.surroundings.checks == Checks::Pass
+    }
+
+    /// Judges a member by its observations. Only with coordination does it ask its peers, and so step aside.
+    fn judge_fitness(&mut self, at: usize) {
+        let Some(contact) = self.observe(at, reaches_any(&self.nodes[at])) else { return };
+        let passes_checks = self.passes_checks(at);
         let entry = &mut self.nodes[at];
-        let (id, clock) = (entry.id, entry.clock(self.epoch, self.now));
-        let (is_served, wants_flows) = (reaches_any(entry), !entry.leaving && entry.weight > 0);
-        // As in the daemon, nothing is reset while no backend passes its check.
-        let to_reset =
-            unhealthy(entry).filter(|_| is_served).map(|backend| key_of(&self.settings, backend)).collect();
+        let clock = entry.clock(self.epoch, self.now);
         let Some(process) = entry.process.as_mut() else { return };
-        let (own, view) = (&mut process.coordination, process.control.view());
+        let own = &mut process.coordination;
+        own.outage_since = (!passes_checks).then(|| own.outage_since.unwrap_or(clock));
+        own.outage = Outage::default();
+        own.outage.services.extend(own.outage_since.map(|since| (SERVICE, since)));
+        if process.observer.reaches_clients == Some(false) {
+            own.outage.services.entry(SERVICE).or_insert(clock);
+            own.outage.clients.insert(SERVICE, None);
+        }
+        own.outage.all = !own.outage.is_empty();
+        let evidence = Evidence {
+            local: entry.id,
+            view: process.control.view(),
+            wants_flows: self.settings.coordination && !entry.leaving && entry.weight > 0,
+            owns_at_entry: false,
+            outage: &own.outage,
+            contact,
+        };
+        own.verdict = judge(clock, &evidence, &std::mem::take(&mut own.reports), &own.verdict);
+        let query = own.queries.poll_query(clock, &evidence);
+        process.control.set_cut_off(own.verdict.isolation == Isolation::CutOff);
+        if let Some((members, query)) = query {
+            self.ask(at, &members, &Request::Serves(query.services));
+        }
+    }
+
+    fn coordination_turn(&mut self, at: usize) {
+        let passes_checks = self.passes_checks(at);
+        let entry = &mut self.nodes[at];
+        let id = entry.id;
+        let clock = entry.clock(self.epoch, self.now);
+        // As in the daemon, nothing is reset while no backend passes its check.
+        let to_reset = unhealthy(entry)
+            .filter(|_| passes_checks)
+            .map(|backend| key_of(&self.settings, backend))
+            .collect();
+        let Some(process) = entry.process.as_mut() else { return };
+        let own = &mut process.coordination;
         own.overrides.handle_timeout(clock);
         own.resets.handle_unhealthy(clock, to_reset);
-        own.outage_since = (!is_served).then(|| own.outage_since.unwrap_or(clock));
-        let services = own.outage_since.map(|since| (SERVICE, since)).into_iter().collect();
-        own.demotion.handle_outage(
-            clock,
-            Outage { services, all: !is_served, ..Outage::default() },
-            view,
-            id,
-            wants_flows,
-        );
-        let votes = own.resets.poll_query(clock).map(|asked| (live_peers(view, id), Request::Votes(asked)));
-        let serves = own.demotion.poll_query(clock).map(|(members, asked)| (members, Request::Serves(asked)));
+        let voters = live_peers(process.control.view(), id);
+        let query = own.resets.poll_query(clock);
         let steps = own.leave.handle_timeout(clock);
-        for (members, request) in votes.into_iter().chain(serves) {
-            self.ask(at, &members, &request);
+        if let Some(asked) = query {
+            self.ask(at, &voters, &Request::Votes(asked));
         }
         self.take_leave_steps(at, steps);
     }
@@ -216,7 +254,9 @@ impl World {
     }
 
     fn answer(&mut self, at: usize, request: Request) -> Option<Reply> {
-        let (fault, is_served) = (self.settings.fault, reaches_any(&self.nodes[at]));
+        let fault = self.settings.fault;
+        let is_served =
+            self.passes_checks(at) && self.nodes[at].process.as_ref()?.observer.reaches_clients == Some(true);
         let failing: BTreeSet<_> =
             unhealthy(&self.nodes[at]).map(|backend| key_of(&self.settings, backend)).collect();
         let (own, clock) = self.coordination(at)?;
@@ -233,7 +273,7 @@ impl World {
                 Some(Reply::Votes(asked.iter().map(vote).collect()))
             }
             Request::Serves(asked) => {
-                Some(Reply::Serves(own.demotion.serves(&asked, |_| is_served.then_some(CHECK_AGE_MS))))
+                Some(Reply::Serves(own.outage.serves(&asked, |_| is_served.then_some(CHECK_AGE_MS))))
             }
         }
     }
@@ -254,7 +294,7 @@ impl World {
             }
             Request::Serves(_) => {
                 let of = |reply| if let Reply::Serves(serves) = reply { Some(serves) } else { None };
-                own.demotion.handle_replies(typed(replies, of));
+                own.reports = own.queries.handle_replies(typed(replies, of));
             }
         }
     }

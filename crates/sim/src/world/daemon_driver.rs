@@ -75,7 +75,8 @@ impl World {
         if self.settings.catalog {
             self.start_catalog(at);
         }
-        if self.settings.coordination {
+        // With source NAT, the control plane needs the verdict on isolation.
+        if self.settings.coordination || self.settings.snat {
             self.start_coordination(at);
         }
         self.after_membership(at);
@@ -134,7 +135,7 @@ impl World {
         let entry = &mut self.nodes[at];
         let (weight, backends) = (entry.weight, node::list_digest(&self.settings, entry));
         let Some(process) = entry.process.as_mut().filter(|_| entry.life == life) else { return };
-        process.metadata.weight = process.coordination.demotion.state().weight(weight);
+        process.metadata.weight = process.coordination.verdict.flows.weight(weight);
         process.metadata.backends = backends;
         process.metadata.unprotected = process.control.replicator().unprotected() as u64;
         let metadata = process.metadata.clone();
@@ -397,7 +398,6 @@ impl World {
         }
         process.tick = None;
         process.control.set_site_delay(self.settings.site_delay);
-        process.control.set_cut_off(entry.is_unplugged);
         process.control.handle_timeout(clock);
         if process.slow_start.poll_timeout().is_some_and(|due| due <= clock) {
             self.select_backends(at, false);

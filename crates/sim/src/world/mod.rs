@@ -13,6 +13,7 @@ pub mod event;
 mod flow_trace;
 pub mod nat;
 pub mod node;
+mod observation;
 mod peer_streams;
 mod router;
 mod run;
@@ -125,6 +126,7 @@ pub struct World {
     foreign_segments: u64,
     /// Until this time, forged replies race each SYN's answer.
     forged_until: Duration,
+    surroundings: observation::Surroundings,
     /// With source NAT, the last sample at which members were partitioned or paused.
     last_apart: Option<Duration>,
     source_counts: SourceCounts,
@@ -152,6 +154,7 @@ impl World {
             stalls: 0,
             keeps_forwarding: false,
             is_unplugged: false,
+            gateway_fault: None,
             group: 0,
             slow: Duration::ZERO,
             weight: rng.random_range(1..=settings.weights),
@@ -234,6 +237,7 @@ impl World {
             errors: [0; 2],
             foreign_segments: 0,
             forged_until: Duration::ZERO,
+            surroundings: observation::Surroundings::default(),
             last_apart: None,
             source_counts: SourceCounts::default(),
             settings,

@@ -77,6 +77,7 @@ pub struct Process {
     pub(super) catalog: Option<catalog_driver::Driver>,
     /// What the member decides together with its peers.
     pub coordination: Coordination,
+    pub(super) observer: super::observation::Observer,
     pub(super) nat_exchange: NatReplyExchange,
     pub(super) slow_start: phalanx_control::slow_start::SlowStart,
 }
@@ -99,7 +100,8 @@ pub struct Node {
     /// Only the daemon is paused, and the forwarder keeps running.
     pub(super) keeps_forwarding: bool,
     /// The router cannot reach the host.
-    pub(super) is_unplugged: bool,
+    pub(crate) is_unplugged: bool,
+    pub(crate) gateway_fault: Option<crate::surroundings::GatewayFault>,
     /// The host's partition. Members reach each other only within a group.
     pub group: u32,
     pub(super) slow: Duration,
@@ -509,6 +511,7 @@ pub(super) fn start(
         metadata,
         catalog: None,
         coordination: Coordination::default(),
+        observer: super::observation::Observer::new(clock),
         nat_exchange: NatReplyExchange::default(),
     })
 }

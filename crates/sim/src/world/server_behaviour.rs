@@ -101,7 +101,13 @@ impl World {
             flow.stop_waiting();
             self.backends[backend].connections.remove(&flow.key);
             self.backends[backend].sockets.remove(&source);
-            self.send_stray(backend, source, number, Stray { flags: RST | ACK, answers_probe: false }, SERVER_FIN);
+            self.send_stray(
+                backend,
+                source,
+                number,
+                Stray { flags: RST | ACK, answers_probe: false },
+                SERVER_FIN,
+            );
         }
     }
 

@@ -96,7 +96,8 @@ impl World {
             }
             // The proxy answers, and only its own handshake with the server then meets an open socket.
             (Kind::Syn, Some(other)) if firewall == Some(Firewall::SynProxy) && other.flow != flow => {
-                if is_current && other.until.is_some() {
+                let is_closed = other.until.is_some();
+                if is_current && is_closed {
                     sockets.insert(source, Socket { flow, life, until: Some(now + SYN_RECEIVED_FOR) });
                 }
             }
@@ -224,6 +225,10 @@ impl World {
             Verdict::ToClient => match self.by_key[&decision.key] {
                 client if client != flow => {
                     self.foreign_segments += 1;
+                    // The client's own connection never reaches the server.
+                    if self.is_hidden_leftover(&segment) {
+                        self.flows[client].lost = true;
+                    }
                     self.log(|| format!("m{} gives flow {client} a foreign {segment:?}", node + 1));
                     self.check(|checker, world, findings| {
                         checker.on_foreign_segment(world, &segment, client, findings);

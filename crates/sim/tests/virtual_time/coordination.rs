@@ -25,3 +25,19 @@ fn every_planted_fault_is_caught() {
         assert_caught(fault, "coordinates", options(), promising);
     }
 }
+
+fn in_surroundings() -> Options {
+    Options { surroundings: true, members: Some(2), snat: true, ..Options::default() }
+}
+
+#[test]
+fn members_judge_themselves_rightly_in_unusual_surroundings() {
+    assert_no_violations(0..60, in_surroundings());
+}
+
+#[test]
+fn every_wrong_inference_is_caught() {
+    for fault in Fault::SURROUNDINGS {
+        assert_caught(fault, "judges", in_surroundings(), 0);
+    }
+}

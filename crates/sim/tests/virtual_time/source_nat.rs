@@ -116,7 +116,8 @@ fn no_client_is_refused_while_all_backends_restart_or_one_rejects_by_icmp() {
 fn probe_that_a_firewall_answers_ends_no_connection() {
     let broken = |fault| {
         let trial = Trial::named("listeners,reboot");
-        let options = Options { trial, fault, members: Some(2), snat: true, firewalls: true, ..Options::default() };
+        let options =
+            Options { trial, fault, members: Some(2), snat: true, firewalls: true, ..Options::default() };
         runner::run(0, options).broken_since(Duration::ZERO)
     };
     assert_eq!(broken(None), 0);

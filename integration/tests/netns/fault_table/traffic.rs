@@ -180,7 +180,8 @@ impl Progress {
 impl Traffic {
     /// Most clients run on the host `client`, and some on `member`.
     pub(super) fn start(client: &Netns, member: &Netns, vip: SocketAddr, has_udp: bool) -> Self {
-        let mut traffic = Self { progress: Arc::default(), clients: Vec::new(), wire: WireCheck::start(client) };
+        let mut traffic =
+            Self { progress: Arc::default(), clients: Vec::new(), wire: WireCheck::start(client) };
         let udp = if has_udp { 6 } else { 0 };
         let kinds = [
             (Kind::Busy, 6),
@@ -239,12 +240,7 @@ fn run(kind: Kind, vip: SocketAddr, phase: Duration, progress: &Progress) -> Vec
     vec![seen]
 }
 
-fn use_connection(
-    seen: &mut Seen,
-    vip: SocketAddr,
-    phase: Duration,
-    progress: &Progress,
-) -> io::Result<()> {
+fn use_connection(seen: &mut Seen, vip: SocketAddr, phase: Duration, progress: &Progress) -> io::Result<()> {
     let (mut stream, server) = connect(vip, TIMEOUT)?;
     seen.server = Some(server);
     progress.opening.fetch_sub(1, Ordering::Relaxed);
@@ -329,8 +325,10 @@ impl Outcome {
                 *counts.entry((seen.kind, error.kind())).or_default() += 1;
             }
         }
-        let mut failures: Vec<_> =
-            counts.into_iter().map(|((kind, error), count)| format!("{count} {kind:?} broke: {error}")).collect();
+        let mut failures: Vec<_> = counts
+            .into_iter()
+            .map(|((kind, error), count)| format!("{count} {kind:?} broke: {error}"))
+            .collect();
         if self.foreign_segments > 0 {
             failures.push(format!("{} segments had another client's bytes", self.foreign_segments));
         }

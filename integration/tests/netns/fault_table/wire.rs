@@ -29,7 +29,8 @@ pub(super) struct WireCheck(Arc<AtomicUsize>);
 impl WireCheck {
     pub(super) fn start(client: &Netns) -> Self {
         let ipv4 = Protocol::from(i32::from((libc::ETH_P_IP as u16).to_be()));
-        let mut socket = client.enter(|| Socket::new(Domain::PACKET, Type::DGRAM, Some(ipv4))).unwrap().unwrap();
+        let mut socket =
+            client.enter(|| Socket::new(Domain::PACKET, Type::DGRAM, Some(ipv4))).unwrap().unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
         let count = Arc::new(AtomicUsize::new(0));
         let owner = Arc::downgrade(&count);
@@ -62,7 +63,8 @@ fn check_notices_only_the_message_for_another_client() {
     let site = Site::start(Recipe::Pair);
     let client = &site.network.client;
     let wire = WireCheck::start(client);
-    let [own, other] = [(); 2].map(|()| client.enter(|| connect(site.recipe.vip(), SOON)).unwrap().unwrap().0);
+    let [own, other] =
+        [(); 2].map(|()| client.enter(|| connect(site.recipe.vip(), SOON)).unwrap().unwrap().0);
     let port = own.local_addr().unwrap().port();
     listen_as(&own, port).unwrap();
     (&own).read_exact(&mut [0; 4 * MESSAGE_BYTES]).unwrap();

@@ -157,7 +157,10 @@ fn syn_that_a_firewall_rejects_goes_to_another_backend() {
 #[test]
 fn syn_that_a_backend_ignores_goes_to_another_and_the_members_name_it() {
     let mut site = NatSite::new();
-    nft(&site.network.inner_router, "table inet t { chain c { type filter hook forward priority 0; drop; }; }");
+    nft(
+        &site.network.inner_router,
+        "table inet t { chain c { type filter hook forward priority 0; drop; }; }",
+    );
     site.start(ANSWER_ARP, &services(80, "linger = \"1s\"", |family| web_backends(family)[1..].to_vec()));
     site.until_handover_is_complete();
     thread::scope(|scope| {

@@ -17,7 +17,8 @@ use phalanx_membership::{MemberState, MemberView, View};
 use serde::{Deserialize, Serialize};
 
 use crate::control::row_summary::version_of;
-use crate::control::scans::Context;
+use crate::control::scans::{Action, Context};
+use crate::control::{Discard, discarded};
 
 /// The daemon's [`absence_limit`](crate::Settings::absence_limit).
 pub const ABSENCE_LIMIT: Duration = Duration::from_secs(15 * 60);
@@ -77,6 +78,11 @@ impl HeldSources {
         self.holds.values().any(|hold| created_at <= hold.created_by) || self.tuples.contains(key)
     }
 
+    /// Whether sources are held for any member.
+    pub(in crate::control) fn misses_members(&self) -> bool {
+        !self.holds.is_empty()
+    }
+
     /// Whether sources are held for a member that is confirmed down.
     pub(in crate::control) fn has_lost_member(&self) -> bool {
         self.holds.values().any(|hold| hold.is_lost)
@@ -119,17 +125,18 @@ impl HeldSources {
 
     /// Ages the holds, and drops the records that this member's own absence has outdated. `paused_for` is the time for which
     /// the process did not run, at most. Call this before anything resets the records' idle times.
-    pub(in crate::control) fn handle_timeout(&mut self, context: &Context<'_>, paused_for: Duration) {
+    pub(in crate::control) fn handle_timeout(&mut self, context: &mut Context<'_>, paused_for: Duration) {
         let last_run = self.last_run.replace(context.now);
         let elapsed = last_run.map_or(Duration::ZERO, |at| context.now.saturating_duration_since(at));
         let view = context.view;
         let has_peers = view.members.len() > 1 || !self.holds.is_empty();
-        let is_absent = paused_for >= STALE_AFTER
-            || !view.get(context.settings.local).is_some_and(MemberView::is_in_force)
-            || self.is_cut_off && !self.holds.is_empty();
+        let was_paused = paused_for >= STALE_AFTER;
+        let is_in_force = view.get(context.settings.local).is_some_and(MemberView::is_in_force);
+        let is_isolated = self.is_cut_off && self.misses_members();
+        let is_absent = was_paused || !is_in_force || is_isolated;
         self.age_holds(context, elapsed);
         if is_absent && has_peers {
-            self.note_absence(context, elapsed, paused_for >= STALE_AFTER);
+            self.note_absence(context, elapsed, was_paused);
         } else {
             self.absent_for = Duration::ZERO;
         }
@@ -146,7 +153,12 @@ impl HeldSources {
     }
 
     /// Takes over the state that a predecessor has saved `age` ago. Its peers are missing until this member has joined them.
-    pub(in crate::control) fn restore(&mut self, context: &Context<'_>, saved: &SavedHolds, age: Duration) {
+    pub(in crate::control) fn restore(
+        &mut self,
+        context: &mut Context<'_>,
+        saved: &SavedHolds,
+        age: Duration,
+    ) {
         if saved.holds.is_empty() && saved.peers.is_empty() {
             return;
         }
@@ -169,18 +181,18 @@ impl HeldSources {
     }
 
     /// Counts more time of absence. `has_slept` is true if the records have not expired meanwhile.
-    fn note_absence(&mut self, context: &Context<'_>, length: Duration, has_slept: bool) {
+    fn note_absence(&mut self, context: &mut Context<'_>, length: Duration, has_slept: bool) {
         let has_begun = self.absent_for.is_zero();
         self.absent_for += length;
         if self.absent_for > context.settings.absence_limit {
             self.absent_for = Duration::ZERO;
-            remove_sources(context, |record| idle_time(record) >= RECENTLY);
+            remove_sources(context, Discard::LongAbsence, |record| idle_time(record) >= RECENTLY);
         }
         if has_begun || has_slept {
             // The peers may have removed these just before they missed this member. One that a missing member may still
             // know as open stays.
             let oldest_hold = self.holds.values().map(|hold| hold.age + REPLICATED_WITHIN).max();
-            remove_sources(context, |record| {
+            remove_sources(context, Discard::Absence, |record| {
                 let is_needed = self.holds(record) && oldest_hold.is_some_and(|age| idle_time(record) < age);
                 record.state == FlowState::Reset && !is_needed
             });
@@ -215,7 +227,7 @@ fn idle_time(record: &Record) -> Duration {
 }
 
 /// Removes the records with source NAT that `select` accepts.
-fn remove_sources(context: &Context<'_>, select: impl Fn(&Record) -> bool) {
+fn remove_sources(context: &mut Context<'_>, cause: Discard, select: impl Fn(&Record) -> bool) {
     if !context.planner.has_sources() {
         return;
     }
@@ -226,4 +238,5 @@ fn remove_sources(context: &Context<'_>, select: impl Fn(&Record) -> bool) {
         }
     });
     context.forwarder.remove_versions(&versions);
+    context.actions.extend(discarded(versions.len(), cause).map(Action::Report));
 }

@@ -131,7 +131,8 @@ impl SynRetries {
         let is_retransmission = if attempts.last_sent == record.created_at {
             !context.planner.replicates_syn(&record.key)
         } else {
-            age(&Record { created_at: attempts.last_sent, ..*record }, record.created_at) >= LEAST_RETRANSMISSION
+            age(&Record { created_at: attempts.last_sent, ..*record }, record.created_at)
+                >= LEAST_RETRANSMISSION
         };
         if is_retransmission {
             attempts.last_sent = record.created_at;
@@ -157,7 +158,9 @@ impl SynRetries {
         let is_sole_owner = !context.activity.is_changing
             && !context.view.members.iter().any(is_suspected)
             && owner(&*context.planner.rows.current(), record) == Some(context.settings.local);
-        let Some(service) = context.planner.service_of(&record.key).map(|service| service.key()) else { return };
+        let Some(service) = context.planner.service_of(&record.key).map(|service| service.key()) else {
+            return;
+        };
         if is_sole_owner
             && context.planner.follows_servers
             && is_current(context, record)
@@ -177,7 +180,9 @@ impl SynRetries {
             attempts.tried.push(record.backend);
         }
         let hash = context.planner.secret_hash(record);
-        let Some(backend) = next_backend(usable, &attempts.tried, service.retries, hash) else { return false };
+        let Some(backend) = next_backend(usable, &attempts.tried, service.retries, hash) else {
+            return false;
+        };
         attempts.last_sent = context.forwarder.timestamp();
         let created_at = next_without_source(record.created_at, attempts.last_sent);
         let moved = Record { backend, created_at, update: 0, flags: FlowFlags::default(), ..*record };
@@ -218,7 +223,10 @@ impl SynRetries {
     }
 
     fn forget_syn(&mut self, key: &FlowKey) -> Option<Attempts> {
-        self.attempts.iter_mut().filter(|attempts| !attempts.is_empty()).find_map(|attempts| attempts.remove(key))
+        self.attempts
+            .iter_mut()
+            .filter(|attempts| !attempts.is_empty())
+            .find_map(|attempts| attempts.remove(key))
     }
 }
 
@@ -254,12 +262,7 @@ fn is_current(context: &Context<'_>, record: &Record) -> bool {
 }
 
 /// Chooses, by weight, a usable backend that the SYN has not tried. Returns `None` once the retries are used up.
-fn next_backend(
-    usable: &[RankedBackend],
-    tried: &[BackendId],
-    retries: u32,
-    hash: u64,
-) -> Option<BackendId> {
+fn next_backend(usable: &[RankedBackend], tried: &[BackendId], retries: u32, hash: u64) -> Option<BackendId> {
     if tried.len() > retries as usize {
         return None;
     }

@@ -409,7 +409,7 @@ fn rebalance_of_a_hashed_service_resets_its_surplus_at_the_rate_and_refills_even
     assert!((45..=55).contains(&evicted(&mut cluster, 25).len()));
     let evicted = evicted(&mut cluster, 25);
     assert_eq!(evicted.len(), 100);
-    assert!((1..=3).all(|id| cluster.control(id).probe_counters().sent > 0));
+    assert!((1..=3).all(|id| cluster.control(id).counters().probes.sent > 0));
     cluster.connect(200..300);
     let after = plan(&cluster).backends;
     assert!(after.iter().all(|backend| backend.active.abs_diff(50) <= 5), "{after:?}");

@@ -98,7 +98,9 @@ fn dormant_records_yield_to_new_connections() {
     }
     let (control, forwarder) = &cluster.members[&1];
     assert_eq!(forwarder.counters().table_full, 0);
-    assert!(control.evicted_dormant_flows() + cluster.members[&2].0.evicted_dormant_flows() > 0);
+    assert!(
+        control.counters().evicted_dormant_flows + cluster.members[&2].0.counters().evicted_dormant_flows > 0
+    );
     assert!(forwarder.counters().dormant > u64::from(CAPACITY) / 2, "only as many as necessary are evicted");
     // A repair must not bring the evicted ones back.
     assert!((0..CAPACITY).all(|n| cluster.has(1, n) == cluster.has(2, n)));

@@ -110,7 +110,7 @@ fn connection_whose_client_answers_no_probe_becomes_dormant() {
             .iter()
             .all(|holder| cluster.forwarder(*holder).get(&key(0)).is_some_and(|it| it.is_dormant()))
     );
-    let counters = cluster.control(holders[0]).probe_counters();
+    let counters = cluster.control(holders[0]).counters().probes;
     assert_eq!(counters, ProbeCounters { sent: PROBES.into(), failed: 0, unanswered: 1 });
 }
 

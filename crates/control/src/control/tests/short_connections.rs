@@ -176,10 +176,10 @@ fn full_table_evicts_the_oldest_closed_flows_and_no_open_one() {
     assert_eq!(refused, 0);
     assert!((0..OPEN).chain(ALL - 2_000..ALL).all(|n| cluster.copies(n) == 2), "open and recent flows stay");
     assert!((OPEN..2 * OPEN).all(|n| cluster.copies(n) == 0), "the oldest closed flows are gone");
-    assert!(cluster.members[&1].0.evicted_flows() > u64::from(ALL) / 2);
+    assert!(cluster.members[&1].0.counters().evicted_flows > u64::from(ALL) / 2);
 
     let (cluster, refused) = run(false);
-    assert!(refused > 0 && cluster.members[&1].0.evicted_flows() == 0, "negative control");
+    assert!(refused > 0 && cluster.members[&1].0.counters().evicted_flows == 0, "negative control");
     assert!((0..OPEN).all(|n| cluster.copies(n) == 2));
 }
 

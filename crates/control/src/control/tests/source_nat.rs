@@ -135,7 +135,8 @@ impl Cluster {
     /// Whether flow `n` is dormant at its owner and its backup, once they have replicated.
     fn are_dormant(&mut self, n: u16) -> [bool; 2] {
         self.step(POLL);
-        self.holders(n).map(|holder| self.forwarder(holder).get(&key(n)).is_some_and(|record| record.is_dormant()))
+        self.holders(n)
+            .map(|holder| self.forwarder(holder).get(&key(n)).is_some_and(|record| record.is_dormant()))
     }
 
     /// Sends the SYN of flow `n` to a backend that stays silent, and waits for a second. Returns where the SYN went, and
@@ -176,7 +177,7 @@ fn refused_syn_tries_other_backends_and_then_the_client_is_refused() {
             assert_eq!(cluster.states(0)[0], Some(FlowState::Reset));
         }
         let owner = &cluster.members[&cluster.holders(0)[0]].0;
-        assert_eq!(owner.retry_counters().refused, 3 * (expected as u64 - 1));
+        assert_eq!(owner.counters().retries.refused, 3 * (expected as u64 - 1));
         assert_eq!(owner.completed_handshakes().take_refused().values().sum::<u64>(), 3 * expected as u64);
         assert!(cluster.emitted.iter().any(|(_, event)| matches!(event, Event::HandshakesStalled(..))));
     }
@@ -415,7 +416,8 @@ fn only_the_answer_to_a_probe_ends_a_record_and_only_a_dormant_one() {
         for expected in [FlowState::Established, FlowState::Reset] {
             // A RST to a packet that was handed off leaves by the host's routes, as one to a client does.
             let left = cluster.segment(member, reply, answer, 7, acknowledgment);
-            let sent = left.to_server.or(left.to_client).map(|one| (one.key, one.tcp_flags(), one.tcp_sequence));
+            let sent =
+                left.to_server.or(left.to_client).map(|one| (one.key, one.tcp_flags(), one.tcp_sequence));
             assert_eq!(sent, (answer & SYN != 0).then_some((probe.key, RST, acknowledgment)));
             assert_eq!(cluster.states(n), [Some(expected); 2]);
             assert_eq!(cluster.are_dormant(n), [expected == FlowState::Established; 2]);
@@ -497,10 +499,10 @@ fn survivor_asks_the_server_about_the_newest_connections_of_a_lost_owner() {
         cluster.set_version(2, version);
         cluster.set_next_hops();
         cluster.pass(TIME_WAIT - TICK);
-        assert_eq!(cluster.members[&1].0.server_probe_counters().sent, 0);
+        assert_eq!(cluster.members[&1].0.counters().server_probes.sent, 0);
         let probe = cluster.sent_after(2 * TICK, flows[1]).to_server;
         assert_eq!(probe.map(|probe| probe.key), (probes > 0).then_some(reply.reversed()));
-        assert_eq!(cluster.members[&1].0.server_probe_counters().sent, probes);
+        assert_eq!(cluster.members[&1].0.counters().server_probes.sent, probes);
     }
 }
 
@@ -527,7 +529,7 @@ fn silent_backend_loses_a_syn_at_its_second_retransmission_within_the_retries() 
         assert_eq!(moved, Vec::from_iter(2..2 + moves), "{backends} backends, {retries} retries");
         assert_eq!(syns.iter().map(|(backend, _)| backend).collect::<BTreeSet<_>>().len(), moves + 1);
         let owner = &cluster.members[&cluster.holders(0)[0]].0;
-        assert_eq!((owner.retry_counters().silent, owner.retry_counters().refused), (moves as u64, 0));
+        assert_eq!((owner.counters().retries.silent, owner.counters().retries.refused), (moves as u64, 0));
         assert_eq!(owner.completed_handshakes().take_ignored().values().sum::<u64>(), moves as u64);
         assert!(owner.completed_handshakes().take_refused().is_empty());
     }

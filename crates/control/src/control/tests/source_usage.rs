@@ -29,7 +29,13 @@ fn holding(count: u16, version: &str) -> Cluster {
     let flags = |n| FlowFlags::default().with(FlowFlags::DORMANT, n < DORMANT);
     let idle_ms = |n: u16| if n < DORMANT && n.is_multiple_of(2) { SHORT_IDLE.as_millis() as u32 } else { 0 };
     let records: Vec<Record> = (0..count)
-        .map(|n| Record { backend, flags: flags(n), idle_ms: idle_ms(n), created_at: (1 << 30) + 1, ..record(n) })
+        .map(|n| Record {
+            backend,
+            flags: flags(n),
+            idle_ms: idle_ms(n),
+            created_at: (1 << 30) + 1,
+            ..record(n)
+        })
         .collect();
     for id in [1, 2] {
         cluster.forwarder(id).upsert(&records);

@@ -42,7 +42,7 @@ fn short_connections_send_nothing_and_are_counted_and_expire() {
     cluster.pass(2 * LINGER);
     assert!((0..100).all(|n| cluster.copies(n) == 0));
     assert_eq!(cluster.items_sent(), before);
-    assert!(cluster.members.values().all(|(control, _)| control.repair_counters().records == 0));
+    assert!(cluster.members.values().all(|(control, _)| control.counters().repair.records == 0));
     let counts = cluster.members.values().flat_map(|(control, _)| control.completed_handshakes().take());
     assert_eq!(counts.map(|(_, count)| count).sum::<u64>(), 100);
 }

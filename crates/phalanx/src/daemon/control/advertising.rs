@@ -9,7 +9,6 @@ use phalanx_advertise::{
     without_local_backends,
 };
 use phalanx_config::{Config, EffectiveServices, OwnerSite};
-use phalanx_control::self_demotion::SelfDemotion;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Forwarder;
 use phalanx_health::HealthTable;
@@ -121,7 +120,7 @@ impl Advertising {
         services: &EffectiveServices,
         health: &HealthTable,
         view: &ClusterView,
-        demotion: &SelfDemotion,
+        reachability: &super::reachability::Reachability,
     ) {
         let mut vips = if file.cluster.owner_site != OwnerSite::Any {
             let members: Vec<_> =
@@ -132,8 +131,9 @@ impl Advertising {
         } else {
             BTreeMap::new()
         };
-        for (vip, peer) in demotion.better_served() {
-            let lost = if demotion.outage().clients.is_empty() { "backend" } else { "backend or no client" };
+        for (vip, peer) in reachability.verdict.better_served() {
+            let lost =
+                if reachability.outage.clients.is_empty() { "backend" } else { "backend or no client" };
             let why =
                 format!("this member reaches no {lost} of one of its services, but another member does");
             vips.entry(vip).or_insert(BetterServed { why, ..BetterServed::default() }).peers.insert(peer);

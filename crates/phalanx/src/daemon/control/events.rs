@@ -448,6 +448,18 @@ impl EventLog {
                     "traffic is arriving and the lost members have not returned; serving their unknown flows"
                 );
             }
+            ControlEvent::Discarded(records, phalanx_control::Discard::LongAbsence) => {
+                let reason = "this member was absent for so long that its peers may have reused the connections' sources";
+                tracing::warn!(records, reason, "records of idle connections discarded");
+            }
+            ControlEvent::Discarded(records, cause) => {
+                let reason = match cause {
+                    phalanx_control::Discard::OtherRows => "other members hold their rows",
+                    phalanx_control::Discard::LaterBoot => "this member has run without them since",
+                    _ => "their connections had ended when this member was paused or cut off",
+                };
+                tracing::info!(records, reason, "records discarded");
+            }
             ControlEvent::HandoverEnded(dropped) => {
                 tracing::info!(dropped, "handover complete; released records now held by other members")
             }

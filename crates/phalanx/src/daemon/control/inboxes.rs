@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use phalanx_control::peer_replies::Replies;
 use phalanx_control::reset_agreement::{ServiceBackend, Vote};
-use phalanx_control::self_demotion::Serves;
+use phalanx_fitness::Serves;
 use phalanx_forwarder::NatReply;
 use phalanx_health::HealthChange;
 use tokio::sync::mpsc;

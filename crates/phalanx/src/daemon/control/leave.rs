@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_admin::Done;
@@ -9,11 +10,17 @@ use phalanx_advertise::{Advertisements, WITHDRAWN_FOR};
 use phalanx_config::{Config, ServiceSpec, counted};
 use phalanx_control::Control;
 use phalanx_control::leave_sequence::{LeaveSequence, LeaveStep};
+use phalanx_flow::MemberId;
+use phalanx_forwarder::engine::wall_ms;
 use phalanx_forwarder::{Counted, Forwarder, RowSet};
+use phalanx_services::StateDirectory;
 
 use crate::daemon::operator_request::Reply;
 use crate::daemon::policy::leave::has_successor;
 use crate::daemon::restart_checkpoint::KEPT_FOR;
+
+/// A healthy disk stores a small file within this time.
+const STORED_WITHIN: Duration = Duration::from_secs(1);
 
 /// This member's leave.
 #[derive(Default)]
@@ -28,9 +35,24 @@ pub(crate) struct Leave {
     abandoned_vips: BTreeSet<IpAddr>,
     /// The admin API clients that wait for the result.
     waiters: Vec<Reply>,
+    directory: Option<Arc<StateDirectory>>,
 }
 
 impl Leave {
+    pub(crate) fn new(directory: Option<Arc<StateDirectory>>) -> Self {
+        Self { directory, ..Self::default() }
+    }
+
+    /// Stores the members that have taken over, for the next start. A hung disk does not hold up the exit.
+    pub(super) async fn store_successors(&self, successors: Vec<MemberId>) {
+        let Some(directory) = self.directory.clone() else { return };
+        let (stored, done) = tokio::sync::oneshot::channel();
+        // The runtime would wait for a blocking task. The directory reports a failure itself.
+        let _ = std::thread::Builder::new()
+            .spawn(move || stored.send(directory.store_successors(&successors, wall_ms())));
+        let _ = tokio::time::timeout(STORED_WITHIN, done).await;
+    }
+
     pub(super) fn add_waiter(&mut self, reply: Reply) {
         self.waiters.push(reply);
     }

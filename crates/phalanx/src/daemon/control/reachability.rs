@@ -1,18 +1,21 @@
-//! Finds the services whose backends or clients this member cannot reach, for [`SelfDemotion`], and reports its demotion.
+//! Collects what this member observes for its [judgement](phalanx_fitness), and reports the verdict.
 
 mod client_paths;
-mod gateway_probe;
+mod contact;
+mod gateways;
 mod problems;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use phalanx_advertise::Advertisements;
 use phalanx_config::{BackendSpec, Config, OwnerSite, ServiceSpec};
-use phalanx_control::self_demotion::{DemotionState, Outage, SelfDemotion, Serves};
+use phalanx_control::Control;
+use phalanx_fitness::{DemotionState, Evidence, Isolation, Outage, Queries, Query, Reports, Serves, Verdict};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::{Bypass, ServiceKey};
-use phalanx_health::{BackendCheck, HealthTable};
+use phalanx_health::BackendCheck;
 use phalanx_host::{NextHopDriver, Obstacle, Role};
 use phalanx_membership::{View, Warning};
 use phalanx_services::Effective;
@@ -33,47 +36,83 @@ const OF_DEMOTION: [Code; 4] =
 /// How long all of a member's hand-offs must fail to count. A member without CPU time loses echoes for shorter times.
 const HAND_OFFS_GRACE: Duration = Duration::from_secs(3);
 
-/// What this member reaches, and whether it has demoted itself for that.
+/// The parts of the member that observe anything.
+pub(super) struct Observer<'a> {
+    pub(super) file: &'a Config,
+    pub(super) effective: &'a Effective,
+    pub(super) core: &'a Control,
+    pub(super) backends: &'a Backends,
+    pub(super) next_hops: &'a NextHopDriver,
+    pub(super) links: &'a Links,
+    pub(super) advertisements: &'a Advertisements,
+    pub(super) bypass: Option<Bypass>,
+    pub(super) lacks_route_to_peers: bool,
+}
+
+/// What this member reaches, and its verdict.
 pub(crate) struct Reachability {
-    pub(super) demotion: SelfDemotion,
+    pub(super) verdict: Verdict,
+    pub(super) outage: Outage,
+    pub(super) queries: Queries,
     /// Unreachable backends, and since when each has been unreachable.
     unresolved: BTreeMap<IpAddr, Instant>,
     pub(super) clients: ClientPaths,
     /// See [`Self::yielded_vips`].
     yielded: BTreeSet<IpAddr>,
-    bypass: Option<Bypass>,
     /// Since when this member's hand-offs have reached none of its peers.
-    cut_off_since: Option<Instant>,
+    loses_echoes_since: Option<Instant>,
     problems: Problems,
     reporter: Reporter,
 }
 
 impl Reachability {
-    pub(crate) fn new(file: &Config, problems: Problems) -> anyhow::Result<Self> {
+    pub(crate) fn new(problems: Problems) -> anyhow::Result<Self> {
         Ok(Self {
-            demotion: SelfDemotion::new(file.cluster.owner_site == OwnerSite::Entry),
+            verdict: Verdict::default(),
+            outage: Outage::default(),
+            queries: Queries::default(),
             unresolved: BTreeMap::new(),
             clients: ClientPaths::open()?,
             yielded: BTreeSet::new(),
-            bypass: None,
-            cut_off_since: None,
+            loses_echoes_since: None,
             reporter: problems.reporter(),
             problems,
         })
     }
 
-    pub(super) fn is_demoted(&self) -> bool {
-        matches!(self.demotion.state(), DemotionState::Demoted { .. })
+    pub(super) const fn is_demoted(&self) -> bool {
+        self.verdict.flows.better().is_some()
+    }
+
+    /// Renews the verdict. Returns the peers to ask what they serve, if that is due.
+    pub(super) fn judge(
+        &mut self,
+        now: Instant,
+        observer: &Observer<'_>,
+        peers: &Reports,
+    ) -> Option<(Vec<MemberId>, Query)> {
+        let mut outage = self.find_outage(now, observer);
+        self.add_lost_echoes(now, &mut outage, observer);
+        self.clients.add_lost(now, &mut outage, &observer.effective.services, observer.advertisements);
+        self.outage = outage;
+        let evidence = Evidence {
+            local: observer.file.member.id,
+            view: observer.core.view(),
+            wants_flows: !observer.core.leaving() && observer.effective.weight > 0,
+            owns_at_entry: observer.file.cluster.owner_site == OwnerSite::Entry,
+            outage: &self.outage,
+            contact: contact::observe(observer, &self.unresolved, &mut self.clients.gateways.netlink),
+        };
+        let verdict = phalanx_fitness::judge(now, &evidence, peers, &self.verdict);
+        log_changes(&self.verdict, &verdict);
+        self.verdict = verdict;
+        self.report(now, observer);
+        self.queries.poll_query(now, &evidence)
     }
 
     /// Finds the services whose backends this member cannot reach.
-    pub(super) fn find_outage(
-        &mut self,
-        now: Instant,
-        effective: &Effective,
-        backends: &Backends,
-        next_hops: &NextHopDriver,
-    ) -> Outage {
+    fn find_outage(&mut self, now: Instant, observer: &Observer<'_>) -> Outage {
+        let Observer { effective, backends, next_hops, .. } = observer;
         let all = &effective.services[..];
         let health = backends.health();
         let unreachable = next_hops.unreachable().into_iter();
@@ -123,17 +162,11 @@ impl Reachability {
     }
 
     /// Blocks the member if a bypass of its forwarder lasts, or if its hand-offs reach no peer.
-    pub(super) fn add_lost_echoes(
-        &mut self,
-        now: Instant,
-        outage: &mut Outage,
-        bypass: Option<Bypass>,
-        is_cut_off: bool,
-    ) {
-        self.bypass = bypass;
-        self.cut_off_since = is_cut_off.then(|| self.cut_off_since.unwrap_or(now));
-        outage.has_lost_echoes = self.bypass.as_ref().is_some_and(|bypass| bypass.lasts)
-            || self.cut_off_since.is_some_and(|since| now - since >= HAND_OFFS_GRACE);
+    fn add_lost_echoes(&mut self, now: Instant, outage: &mut Outage, observer: &Observer<'_>) {
+        let loses_echoes = loses_only_echoes(observer.core.view(), observer.file.member.id, observer.links);
+        self.loses_echoes_since = loses_echoes.then(|| self.loses_echoes_since.unwrap_or(now));
+        outage.has_lost_echoes = observer.bypass.as_ref().is_some_and(|bypass| bypass.lasts)
+            || self.loses_echoes_since.is_some_and(|since| now - since >= HAND_OFFS_GRACE);
         outage.blocked |= outage.has_lost_echoes;
     }
 
@@ -167,7 +200,7 @@ impl Reachability {
         let now = Instant::now();
         let checks = checks_by_service(services, backends);
         let unresolved: HashSet<IpAddr> = next_hops.unresolved().into_iter().collect();
-        self.demotion.serves(asked, |key| {
+        self.outage.serves(asked, |key| {
             let service = services
                 .iter()
                 .find(|service| service.key() == *key && !effective.configured.is_foreign(service))
@@ -186,43 +219,52 @@ impl Reachability {
         })
     }
 
-    /// Reports the demotion, whose state was `before` at the last call.
-    pub(super) fn report(&self, before: DemotionState, services: &[ServiceSpec], health: &HealthTable) {
-        let demotion = self.demotion.state();
-        match (before, demotion) {
-            (DemotionState::Serving, DemotionState::Demoted { better, .. }) => {
-                tracing::warn!(peer = %better, "this member demoted itself; moving its flows to peers that can serve them");
-            }
-            (DemotionState::Demoted { .. }, DemotionState::Serving) => {
-                tracing::info!("demotion ended; this member owns flows again");
-            }
-            _ => {}
-        }
-        let outage = self.demotion.outage();
-        let better = if let DemotionState::Demoted { better, .. } = demotion { Some(better) } else { None };
+    /// Reports the problems that follow from the verdict.
+    fn report(&self, now: Instant, observer: &Observer<'_>) {
+        let outage = &self.outage;
+        let better = self.verdict.flows.better();
         let has_lost_backends = outage.services.len() > outage.clients.len();
-        let of_backends = better
-            .filter(|_| has_lost_backends)
-            .map(|better| backends_unreachable(outage, better, services, health));
+        let of_backends = better.filter(|_| has_lost_backends).map(|better| {
+            backends_unreachable(outage, better, &observer.effective.services, observer.backends.health())
+        });
         // The interface and the router have problems of their own, so they appear here only as the cause of a demotion.
         let lost =
             self.clients.lost().iter().find(|(_, obstacle)| better.is_some() || obstacle.is_of_route());
         let of_clients = lost.map(|(vip, obstacle)| clients_unreachable(*vip, &obstacle.to_string(), better));
-        let of_bypass = self.bypass.as_ref().map(|bypass| bypassed(bypass, better.filter(|_| bypass.lasts)));
+        let of_bypass =
+            observer.bypass.as_ref().map(|bypass| bypassed(bypass, better.filter(|_| bypass.lasts)));
         let of_hand_offs =
-            better.filter(|_| outage.has_lost_echoes && self.bypass.is_none()).map(hand_offs_lost);
+            better.filter(|_| outage.has_lost_echoes && observer.bypass.is_none()).map(hand_offs_lost);
         let found: Vec<_> =
             [of_backends, of_clients, of_bypass, of_hand_offs].into_iter().flatten().collect();
         // A demotion outlasts its cause for a while, and so does its problem.
         if better.is_none() || !found.is_empty() {
-            self.reporter.report(Instant::now(), found);
+            self.reporter.report(now, found);
         }
+    }
+}
+
+fn log_changes(before: &Verdict, after: &Verdict) {
+    match (before.flows, after.flows) {
+        (DemotionState::Serving, DemotionState::Demoted { better, .. }) => {
+            tracing::warn!(peer = %better, "this member demoted itself; moving its flows to peers that can serve them");
+        }
+        (DemotionState::Demoted { .. }, DemotionState::Serving) => {
+            tracing::info!("demotion ended; this member owns flows again");
+        }
+        _ => {}
+    }
+    match (before.isolation, after.isolation) {
+        (Isolation::CutOff, Isolation::CutOff) => {}
+        (_, Isolation::CutOff) => tracing::warn!("this member is cut off from its peers and its clients"),
+        (Isolation::CutOff, _) => tracing::info!("this member is no longer cut off"),
+        _ => {}
     }
 }
 
 /// Returns true if the echoes of member `local` reach none of two or more peers, although they all answer its gossip.
 /// Echoes that are only too late for the round trip do not count, because hand-offs still arrive.
-pub(super) fn loses_only_echoes(view: &View, local: MemberId, links: &Links) -> bool {
+fn loses_only_echoes(view: &View, local: MemberId, links: &Links) -> bool {
     let is_distant =
         |id| Warning::of_lost_echoes(id, links.peers().round_trip(id)) == Warning::TooDistant(id);
     let peers = || view.members.iter().filter(|member| member.id != local);

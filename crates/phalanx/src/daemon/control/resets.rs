@@ -49,7 +49,7 @@ impl Resets {
         names: &Overrides,
     ) -> bool {
         let changed = self.agreement.handle_replies(now, replies);
-        self.log_changes(&changed, names);
+        self.log_changes(&changed, names, replies.is_empty());
         !changed.is_empty()
     }
 
@@ -57,17 +57,21 @@ impl Resets {
     pub(super) fn handle_lost_voters(
         &mut self,
         now: Instant,
-        decisions: &BTreeMap<ServiceKey, LoneDecision>,
+        services: &[ServiceSpec],
+        decide: impl Fn(&ServiceSpec) -> LoneDecision,
         names: &Overrides,
     ) -> bool {
+        let queried: BTreeSet<ServiceKey> = self.to_reset.keys().map(|(key, _)| *key).collect();
+        let queried = services.iter().filter(|service| queried.contains(&service.key()));
+        let decisions: BTreeMap<_, _> = queried.map(|service| (service.key(), decide(service))).collect();
         let decision =
             |(key, _): &ServiceBackend| decisions.get(key).copied().unwrap_or(LoneDecision::NotYet);
         let changed = self.agreement.handle_lost_voters(now, decision);
-        self.log_changes(&changed, names);
+        self.log_changes(&changed, names, true);
         !changed.is_empty()
     }
 
-    fn log_changes(&self, changed: &[ServiceBackend], names: &Overrides) {
+    fn log_changes(&self, changed: &[ServiceBackend], names: &Overrides, is_alone: bool) {
         for backend @ (key, address) in changed {
             let Some(ground) = self.to_reset.get(backend) else { continue };
             let service = names.service_name(*key);
@@ -75,6 +79,10 @@ impl Resets {
                 if self.agreement.is_agreed(backend) {
                     tracing::info!(service, backend = %address, "server is on standby; resetting any connections that it has");
                 }
+            } else if is_alone && self.agreement.is_agreed(backend) {
+                tracing::info!(service, backend = %address, "backend is unhealthy, and no other member can be asked; resetting its connections");
+            } else if is_alone {
+                tracing::info!(service, backend = %address, "this member may be cut off; keeping the unhealthy backend's connections");
             } else if self.agreement.is_agreed(backend) {
                 tracing::info!(service, backend = %address, "members agree that backend is unhealthy; resetting its connections");
             } else {

@@ -7,6 +7,7 @@ use std::time::Instant;
 use phalanx_config::{BackendSpec, OnFailure, Protocol, ServiceSpec};
 use phalanx_control::overrides::{Overrides, Subject};
 use phalanx_control::reset_agreement::{LoneDecision, ServiceBackend, Vote};
+use phalanx_fitness::Isolation;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{BackendId, MemberId, Method};
 use phalanx_forwarder::BackendKey;
@@ -104,9 +105,11 @@ impl Evidence<'_> {
 /// Returns when a member that has lost all its peers resets a service's connections.
 ///
 /// `silent` has the backends whose latest check got no reply, and `unreachable` the addresses without a working next hop.
-/// The checks notice a cut sooner, but a script's exit status does not show whether the backend has replied.
+/// A survivor may have lost only its path to these backends. The checks notice that sooner, but a script's exit status does
+/// not show whether the backend has replied.
 pub(crate) fn lone_decision(
     service: &ServiceSpec,
+    isolation: Isolation,
     silent: &BTreeSet<ServiceBackend>,
     unreachable: &BTreeSet<IpAddr>,
 ) -> LoneDecision {
@@ -116,7 +119,9 @@ pub(crate) fn lone_decision(
     if service.on_members.is_some() {
         // The loss of the peers is the very failure after which these clients must reconnect.
         LoneDecision::AtOnce
-    } else if service.backends.iter().all(is_out_of_reach) {
+    } else if matches!(isolation, Isolation::Unsure | Isolation::CutOff)
+        || service.backends.iter().all(is_out_of_reach)
+    {
         LoneDecision::NotYet
     } else {
         LoneDecision::AfterWaiting

@@ -47,7 +47,14 @@ impl Actions<'_> {
 
 /// Returns true if another live member can take over the flows of member `local`.
 pub(in crate::daemon) fn has_successor(view: &View, local: MemberId) -> bool {
-    view.ranked().any(|(member, _)| member.id != local && member.liveness == Liveness::Alive)
+    successors(view, local).next().is_some()
+}
+
+/// Iterates over the members that can take over from member `local`.
+pub(in crate::daemon) fn successors(view: &View, local: MemberId) -> impl Iterator<Item = MemberId> {
+    let peers =
+        view.ranked().filter(move |(member, _)| member.id != local && member.liveness == Liveness::Alive);
+    peers.map(|(member, _)| member.id)
 }
 
 /// Returns true if a leaving member need not wait. The only member on Kubernetes nodes has nothing to hand over, and

@@ -285,8 +285,14 @@ fn handshakes_are_judged_by_all_members_and_eject_only_if_all_have_replied() {
         let cluster = Cluster::new(backends, "..");
         let [own, peer] = [own, peer].map(|counts| evidence(cluster.service(), counts));
         let judge = |refused| {
-            let reports =
-                Reports { local: LOCAL, own: own.clone(), refused, silent: [].into(), peers: vec![peer.clone()], is_complete };
+            let reports = Reports {
+                local: LOCAL,
+                own: own.clone(),
+                refused,
+                silent: [].into(),
+                peers: vec![peer.clone()],
+                is_complete,
+            };
             judge_services(cluster.now, &cluster.effective.services, cluster.exchange.overrides(), reports)
         };
         let with_refusals = judge([cluster.service().key()].into());
@@ -313,8 +319,16 @@ fn backend_that_ignores_three_syns_is_named_unless_all_do() {
         silent.update(cluster.now, backends.zip(counts), |_| true);
         silent.update(cluster.now + Duration::from_secs(seconds), [], |_| true);
         let silent = silent.backends().collect();
-        let reports = Reports { local: LOCAL, own: vec![], refused: [].into(), silent, peers: vec![], is_complete: true };
-        let found = judge_services(cluster.now, &cluster.effective.services, cluster.exchange.overrides(), reports);
+        let reports = Reports {
+            local: LOCAL,
+            own: vec![],
+            refused: [].into(),
+            silent,
+            peers: vec![],
+            is_complete: true,
+        };
+        let found =
+            judge_services(cluster.now, &cluster.effective.services, cluster.exchange.overrides(), reports);
         assert_eq!(found.failures.len(), named, "{counts:?} after {seconds} s: {found:?}");
     }
 }
@@ -723,7 +737,9 @@ fn member_without_peers_decides_on_resets_only_while_it_reaches_a_backend() {
         let marked = |mark: char| reach.match_indices(mark).map(|(index, _)| backend(index));
         let silent = marked('s').map(|key| (cluster.service().key(), key)).collect();
         let unreachable = marked('u').map(|key| key.address).collect();
-        assert_eq!(eviction::lone_decision(cluster.service(), &silent, &unreachable), expected, "{reach}");
+        let decide = |isolation| eviction::lone_decision(cluster.service(), isolation, &silent, &unreachable);
+        assert_eq!(decide(phalanx_fitness::Isolation::Survivor), expected, "{reach}");
+        assert_ne!(decide(phalanx_fitness::Isolation::CutOff), LoneDecision::AfterWaiting, "{reach}");
     }
 }
 

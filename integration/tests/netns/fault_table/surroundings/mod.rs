@@ -2,7 +2,7 @@
 //! interfere, and a cell each for no fault, a crash, a reboot and a clean restart.
 //!
 //! A cell fails if a connection breaks, a client gets another's bytes, or a problem is false. Without a fault, the VIP must stay
-//! where it is. Each cell leaves idle connections, which are used and counted after the members' last probe.
+//! where it is. After the members' last probe, a cell uses its idle connections, which must then be the only active ones.
 
 mod settings;
 
@@ -20,9 +20,9 @@ use super::{LEAST_FAULT, LONGEST_RECOVERY, Target, WARM_UP};
 const LEARNING: Duration = Duration::from_secs(3);
 
 /// The members probe the newest connections 65 s after they have lost a holder.
-const LAST_PROBE: Duration = Duration::from_secs(70);
+const LAST_PROBE: Duration = Duration::from_secs(67);
 
-const IDLE_PER_CELL: usize = 12;
+const IDLE: usize = 12;
 const PERIOD: Duration = Duration::from_millis(500);
 
 /// A cell's name, and its fault.
@@ -39,38 +39,29 @@ struct Run {
 }
 
 fn check(surroundings: &'static [Surrounding]) {
-    let site = Site::start_in(Recipe::Pair, |network| surroundings.iter().for_each(|one| one.prepare(network)));
+    let site =
+        Site::start_in(Recipe::Pair, |network| surroundings.iter().for_each(|one| one.prepare(network)));
     sleep(LEARNING);
     surroundings.iter().for_each(|one| one.begin(&site));
+    site.until_settled();
     let mut run = Run { site, surroundings };
-    let mut cells = CELLS.map(|(name, fault)| (name, run.run_cell(fault)));
-
-    run.bar_new_connections(true);
-    let mut failures = run.watch(LAST_PROBE, &[], None);
-    let mut open = 0;
-    for (name, (idle, found)) in &mut cells {
-        let broken = idle.count_broken();
-        open += IDLE_PER_CELL - broken;
-        if broken > 0 {
-            found.push(format!("{broken} idle connections broke"));
-        }
+    let mut failures = Vec::new();
+    for (name, fault) in CELLS {
+        let found = run.run_cell(fault);
         println!("| {surroundings:?} | {name} | {}", found.join("; "));
         failures.extend(found.iter().map(|failure| format!("{name}: {failure}")));
-    }
-    if !is_soon(LONGEST_RECOVERY / 3, || run.active_connections() == open) {
-        failures.push(format!("{} connections count as active, and {open} are open", run.active_connections()));
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 impl Run {
-    /// Returns the cell's idle connections, and what has failed.
-    fn run_cell(&mut self, fault: Option<(Fault, Target)>) -> (Idle, Vec<String>) {
+    /// Returns what has failed.
+    fn run_cell(&mut self, fault: Option<(Fault, Target)>) -> Vec<String> {
         let holder = self.site.holder();
         let id = if matches!(fault, Some((_, Target::Holder))) { holder } else { 3 - holder };
         let client = &self.site.network.client;
         let traffic = Traffic::start(client, self.site.host(3 - id), self.site.recipe.vip(), false);
-        let idle = Idle::open(client, self.site.recipe.vip(), IDLE_PER_CELL);
+        let idle = Idle::open(client, self.site.recipe.vip(), IDLE);
         traffic.until_open();
         self.bar_new_connections(true);
 
@@ -88,7 +79,18 @@ impl Run {
         if !is_soon(LONGEST_RECOVERY, || self.false_problems(&[]).is_empty()) {
             failures.push(format!("problems stay: {:?}", self.false_problems(&[])));
         }
-        (idle, failures)
+        if fault.is_some() {
+            self.bar_new_connections(true);
+            failures.extend(self.watch(LAST_PROBE, &[], None));
+            self.bar_new_connections(false);
+        }
+        let broken = idle.count_broken();
+        if broken > 0 {
+            failures.push(format!("{broken} idle connections broke"));
+        } else if !is_soon(LONGEST_RECOVERY / 3, || self.active_connections() == IDLE) {
+            failures.push(format!("{} connections count as active, not {IDLE}", self.active_connections()));
+        }
+        failures
     }
 
     /// Watches the problems for this long, and whether the VIP stays with its `holder`. Returns what has failed.
@@ -118,7 +120,8 @@ impl Run {
 
     fn active_connections(&self) -> usize {
         let daemons = &self.site.daemons;
-        daemons.ids().map(|id| daemons.metric(id, "phalanx_backend_active_connections", "")).sum::<f64>() as usize
+        daemons.ids().map(|id| daemons.metric(id, "phalanx_backend_active_connections", "app")).sum::<f64>()
+            as usize
     }
 }
 

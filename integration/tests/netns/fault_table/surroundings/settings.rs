@@ -24,7 +24,7 @@ pub(super) enum Surrounding {
     RejectsNew,
     DropsNew,
     NoTimestamps,
-    /// The clients are behind a NAT that forgets a connection after 10 s.
+    /// The clients are behind a NAT that forgets a connection after 10 s, and then drops the server's segments.
     ClientNat,
     /// The clients' firewall does this with the segments that it does not know.
     ClientDrops,
@@ -59,25 +59,39 @@ impl Surrounding {
             Self::Dnat => {
                 let inner = V4.address(7, 1);
                 ip(server, &format!("address add {inner}/32 dev lo"));
-                self.add(server, "nat hook prerouting priority dstnat", &format!("tcp dport {PORT} dnat to {inner}"));
+                self.add(
+                    server,
+                    "nat hook prerouting priority dstnat",
+                    &format!("tcp dport {PORT} dnat to {inner}"),
+                );
             }
             Self::StrictFirewall => self.track_strictly(server, "ct state invalid drop"),
             Self::SynProxy => {
-                self.add(server, "filter hook prerouting priority raw", &format!("tcp dport {PORT} {IS_SYN} notrack"));
-                let proxy = "ct state invalid,untracked synproxy mss 1460 wscale 7 timestamp sack-perm";
+                self.add(
+                    server,
+                    "filter hook prerouting priority raw",
+                    &format!("tcp dport {PORT} {IS_SYN} notrack"),
+                );
+                // With timestamps, recent kernels reject their own proxy's ACK, and the server's greeting waits for a second.
+                let proxy = "ct state invalid,untracked synproxy mss 1460 wscale 7 sack-perm";
                 self.track_strictly(server, &format!("tcp dport {PORT} {proxy}; ct state invalid drop"));
             }
             Self::SynCookies => server.sysctl(&[("net/ipv4/tcp_syncookies", "2")]).unwrap(),
             Self::NoTimestamps => server.sysctl(&[("net/ipv4/tcp_timestamps", "0")]).unwrap(),
             Self::ClientNat => {
                 self.add(router, "nat hook postrouting priority srcnat", "iifname eth1 masquerade");
+                self.filter(router, "meta l4proto tcp drop");
                 for state in ["established", "fin_wait", "close_wait", "time_wait"] {
-                    router.sysctl(&[(&format!("net/netfilter/nf_conntrack_tcp_timeout_{state}"), "10")]).unwrap();
+                    router
+                        .sysctl(&[(&format!("net/netfilter/nf_conntrack_tcp_timeout_{state}"), "10")])
+                        .unwrap();
                 }
             }
             Self::ClientDrops => self.track_strictly(client, &format!("{is_unknown} drop")),
             Self::ClientResets => self.track_strictly(client, &format!("{is_unknown} {RESET}")),
-            Self::RouterForwardsNoPings => self.add(router, "filter hook forward priority 0", "ip protocol icmp drop"),
+            Self::RouterForwardsNoPings => {
+                self.add(router, "filter hook forward priority 0", "ip protocol icmp drop")
+            }
             _ => {}
         }
     }
@@ -91,7 +105,9 @@ impl Surrounding {
             Self::RouterIgnoresOne => {
                 self.filter(router, &format!("ip saddr {} {IS_PING} drop", V4.member(3 - site.holder())));
             }
-            Self::RouterLimitsPings => self.filter(router, &format!("{IS_PING} limit rate over 2/second drop")),
+            Self::RouterLimitsPings => {
+                self.filter(router, &format!("{IS_PING} limit rate over 2/second drop"))
+            }
             Self::VrrpBackup => {
                 self.filter(router, &format!("ip daddr {} drop", V4.router()));
                 router.sysctl(&[("net/ipv4/conf/eth0/arp_notify", "1")]).unwrap();
@@ -111,7 +127,10 @@ impl Surrounding {
             _ => return,
         };
         if is_barred {
-            self.filter(&site.network.near, &format!("ip saddr {}/29 {IS_SYN} {verdict}", V4.address(1, 224)));
+            self.filter(
+                &site.network.near,
+                &format!("ip saddr {}/29 {IS_SYN} {verdict}", V4.address(1, 224)),
+            );
         } else {
             nft(&site.network.near, &format!("delete table ip {self:?}"));
         }

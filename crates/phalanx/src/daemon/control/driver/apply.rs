@@ -174,7 +174,6 @@ impl ControlDriver {
     fn apply_samples(&mut self, now: Instant) {
         self.core.set_failing(self.backends.failing(&self.state.effective().services));
         self.core.note_undecided_health(now, self.backends.undecided_services());
-        self.core.set_cut_off(self.shared.advertiser.current().is_cut_off());
         self.core.set_site_delay(self.links.site_delay(self.core.view(), &self.state.file().member.site));
     }
 

@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use phalanx_advertise::{Advertisements, ClientLink};
 use phalanx_config::ServiceSpec;
 use phalanx_config::source_address::outside;
-use phalanx_control::self_demotion::Outage;
+use phalanx_fitness::Outage;
 use phalanx_flow::encap::BareSegment;
 use phalanx_flow::key::TCP;
 use phalanx_flow::{FlowKey, Method};
@@ -19,7 +19,7 @@ use phalanx_forwarder::ServiceKey;
 use phalanx_forwarder::rewrite::bare_packet;
 use phalanx_netlink::RoutedSender;
 
-use super::gateway_probe::{GatewayProbe, WrongGateway};
+use super::gateways::{Gateways, WrongGateway};
 
 /// A client without a route counts for this long after it was last seen.
 const REMEMBERED_FOR: Duration = Duration::from_secs(10);
@@ -68,7 +68,7 @@ impl fmt::Display for Obstacle {
 pub(in crate::daemon::control) struct ClientPaths {
     routes: RoutedSender,
     unrouted: UnroutedClients,
-    pub(in crate::daemon::control) gateways: GatewayProbe,
+    pub(in crate::daemon::control) gateways: Gateways,
     lost: BTreeMap<IpAddr, Obstacle>,
 }
 
@@ -77,7 +77,7 @@ impl ClientPaths {
         Ok(Self {
             routes: RoutedSender::open().context("cannot open raw sockets")?,
             unrouted: UnroutedClients::default(),
-            gateways: GatewayProbe::open().context("cannot open a netlink socket")?,
+            gateways: Gateways::open().context("cannot open a netlink socket")?,
             lost: BTreeMap::new(),
         })
     }

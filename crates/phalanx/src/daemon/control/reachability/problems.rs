@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use phalanx_config::ServiceSpec;
-use phalanx_control::self_demotion::Outage;
+use phalanx_fitness::Outage;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Bypass;
 use phalanx_health::HealthTable;

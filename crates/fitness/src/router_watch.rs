@@ -10,8 +10,9 @@
 
 use std::time::{Duration, Instant};
 
-use super::packets::Mac;
-use crate::handicap::RouterState;
+use crate::routers::RouterState;
+
+type Mac = [u8; 6];
 
 const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 /// Two requests in a row may be lost.
@@ -23,7 +24,7 @@ const MAX_POLL_GAP: Duration = Duration::from_millis(1250);
 
 /// The state machine in the module's diagram.
 #[derive(Debug)]
-pub(super) struct RouterWatch {
+pub struct RouterWatch {
     state: RouterState,
     /// The router's MAC address and the time of its first reply, if its replies have continued since.
     replies: Option<(Mac, Instant)>,
@@ -37,7 +38,7 @@ pub(super) struct RouterWatch {
 
 /// Where to send a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Request {
+pub enum Request {
     /// Unicast spares the LAN's other hosts (RFC 1122 §2.3.2.1, RFC 4861 §7.3.1).
     To(Mac),
     /// The router's MAC address is unknown, or may have changed.
@@ -45,7 +46,8 @@ pub(super) enum Request {
 }
 
 impl RouterWatch {
-    pub(super) const fn new(now: Instant) -> Self {
+    /// Creates the watch of a router that has not been asked yet.
+    pub const fn new(now: Instant) -> Self {
         Self {
             state: RouterState::Unsure,
             replies: None,
@@ -56,11 +58,13 @@ impl RouterWatch {
         }
     }
 
-    pub(super) const fn state(&self) -> RouterState {
+    /// The present state.
+    pub const fn state(&self) -> RouterState {
         self.state
     }
 
-    pub(super) fn handle_reply(&mut self, now: Instant, mac: Mac) {
+    /// Handles a reply from this MAC address.
+    pub fn handle_reply(&mut self, now: Instant, mac: Mac) {
         let first = self.replies.map_or(now, |(_, first)| first);
         self.replies = Some((mac, first));
         self.heard = now;
@@ -69,12 +73,12 @@ impl RouterWatch {
     }
 
     /// Restarts the count of silence, because this member may have missed replies.
-    pub(super) const fn excuse(&mut self, now: Instant) {
+    pub const fn excuse(&mut self, now: Instant) {
         self.heard = now;
     }
 
     /// Advances the state, and returns a request if one is due. Call it several times per second.
-    pub(super) fn poll_request(&mut self, now: Instant) -> Option<Request> {
+    pub fn poll_request(&mut self, now: Instant) -> Option<Request> {
         if now > self.polled + MAX_POLL_GAP {
             self.excuse(now);
         }
@@ -105,7 +109,7 @@ mod tests {
 
     /// Polls a watch that starts at `start`, and returns its state after each poll.
     fn states(start: u32, polls: u32, replies: impl Fn(u32) -> bool) -> Vec<RouterState> {
-        let epoch = Instant::now();
+        let epoch = crate::test_epoch();
         let mut watch = RouterWatch::new(epoch + POLL * start);
         let poll = |count| {
             let now = epoch + POLL * count;
@@ -143,7 +147,7 @@ mod tests {
 
     #[test]
     fn pause_is_no_silence_and_a_lost_request_is_followed_by_a_broadcast() {
-        let start = Instant::now();
+        let start = crate::test_epoch();
         let mut watch = RouterWatch::new(start);
         assert_eq!(watch.poll_request(start), Some(Request::ToAll));
         watch.handle_reply(start, MAC);

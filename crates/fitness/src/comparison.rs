@@ -1,0 +1,219 @@
+//! Compares a member with its peers: it steps aside for one that reaches backends or clients that it cannot.
+//!
+//! A member that has lost its path to the backends, or that of its replies to the clients, still answers gossip and echoes, so no
+//! failover would occur. If a peer serves more, the member demotes itself by requesting weight 0, as a planned change. The others
+//! take over its flows, and it hands off the packets that still arrive.
+//!
+//! ```text
+//!             another member serves more                  none does, for RECOVERY_DELAY
+//!   Serving ────────────────────────────► Demoted ──────────────────────────────────► Serving
+//!                                           └──────── no other member owns rows ────────▲
+//! ```
+//! "Serves more" is a strict order. Two members with the same outage never yield to each other, and the member that
+//! serves most is never demoted. A dead backend affects all members equally, and demotes none.
+//!
+//! The same comparison, for the services of one VIP, tells the member which routes to leave to a peer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use phalanx_control::peer_replies::NoReply;
+use phalanx_flow::MemberId;
+use phalanx_forwarder::ServiceKey;
+use serde::{Deserialize, Serialize};
+
+use crate::Evidence;
+use crate::queries::{Owners, Query, Reports};
+
+/// The most services listed in a query or reply. A member with more unserved services sets a flag, and is compared only
+/// by whether it serves anything.
+const MAX_NAMED: usize = 64;
+
+/// A demoted member is restored after no peer has served more for this long. The delay prevents flapping, because each
+/// change moves flows.
+const RECOVERY_DELAY: Duration = Duration::from_secs(5);
+
+/// Returns whether the member leaves its flows to a peer.
+pub(crate) fn flows(now: Instant, own: &Evidence<'_>, peers: &Reports, last: DemotionState) -> DemotionState {
+    // A member that owns no flows, such as a director, need not reach any backend.
+    let Some(owners) = Owners::of(own) else { return DemotionState::Serving };
+    let replies = || peers.replies().filter(|(_, member, _)| !owners.remote.contains(member));
+    let better = replies().find(|(query, _, reply)| is_better(reply, own.outage, query));
+    // All peers may have been too busy to reply, which proves nothing.
+    let has_reply = replies().any(|(.., reply)| !matches!(reply, Err(NoReply::Silent(_))));
+    if has_reply || own.outage.is_empty() || !owners.has_successor {
+        last.next(now, better.map(|(_, member, _)| member), owners.has_successor)
+    } else {
+        last
+    }
+}
+
+/// Returns the VIPs of which a peer has recently served more.
+pub(crate) fn routes(
+    now: Instant,
+    own: &Evidence<'_>,
+    peers: &Reports,
+    last: &BTreeMap<(IpAddr, MemberId), Instant>,
+) -> BTreeMap<(IpAddr, MemberId), Instant> {
+    let mut routes = last.clone();
+    routes.retain(|_, at| now.saturating_duration_since(*at) < RECOVERY_DELAY);
+    for (query, member, reply) in peers.replies() {
+        let vips = reply.iter().flat_map(|theirs| better_vips(theirs, own.outage, query));
+        routes.extend(vips.map(|vip| ((vip, member), now)));
+    }
+    routes
+}
+
+/// The services that this member cannot serve.
+#[derive(Clone, Debug, Default)]
+pub struct Outage {
+    /// The member cannot forward any packets.
+    pub blocked: bool,
+    /// The cause also loses its echoes: another tc program takes the forwarder's packets, or its hand-offs reach no peer.
+    pub has_lost_echoes: bool,
+    /// The services that it cannot serve, and since when. A check that a peer passes after that time proves a backend
+    /// alive.
+    pub services: BTreeMap<ServiceKey, Instant>,
+    /// Those of `services` whose replies do not reach the clients, each with a client to which the host has no route, if
+    /// that is the cause.
+    pub clients: BTreeMap<ServiceKey, Option<IpAddr>>,
+    /// The member serves none of its services.
+    pub all: bool,
+}
+
+impl Outage {
+    /// Returns true if the member serves everything, so that no query is needed.
+    pub fn is_empty(&self) -> bool {
+        !self.blocked && self.services.is_empty()
+    }
+
+    /// Builds the reply to a peer's query. `passed_ms` returns a value of [`Serves::answered_ms`].
+    pub fn serves(&self, asked: &[ServiceKey], passed_ms: impl Fn(&ServiceKey) -> Option<u64>) -> Serves {
+        let answered = |key| if self.services.contains_key(key) { None } else { passed_ms(key) };
+        Serves {
+            blocked: self.blocked,
+            answered_ms: asked.iter().take(MAX_NAMED).map(answered).collect(),
+            lacks: self.services.keys().take(MAX_NAMED).copied().collect(),
+            lacks_more: self.services.len() > MAX_NAMED,
+        }
+    }
+
+    /// Builds the query for the peers.
+    pub(crate) fn query(&self, now: Instant) -> Query {
+        let services: Vec<_> = self.services.keys().take(MAX_NAMED).copied().collect();
+        let clients = services.iter().filter_map(|key| Some((*key, *self.clients.get(key)?))).collect();
+        Query { services, clients, at: now }
+    }
+}
+
+/// A peer's report of the services that it reaches.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Serves {
+    /// The peer cannot forward any packets.
+    pub blocked: bool,
+    /// For each queried service, the age of the latest check that one of its backends passed, from the check's start,
+    /// in milliseconds rounded up. `None` if the peer cannot serve the service.
+    pub answered_ms: Vec<Option<u64>>,
+    /// The services that the peer cannot serve, at most 64.
+    pub lacks: Vec<ServiceKey>,
+    /// The `lacks` list is truncated.
+    pub lacks_more: bool,
+}
+
+/// Returns true if a peer's reply shows that it should have this member's flows.
+fn is_better(reply: &Result<Serves, NoReply>, outage: &Outage, query: &Query) -> bool {
+    match reply {
+        Ok(theirs) => outage.blocked && !theirs.blocked || serves_more(theirs, outage, query, |_| true),
+        // An old peer is only known to own flows. A member that forwards nothing loses nothing by yielding to it.
+        Err(NoReply::Unsupported) => outage.blocked,
+        Err(NoReply::Silent(_)) => false,
+    }
+}
+
+/// Returns the VIPs whose routes a peer should have.
+fn better_vips(theirs: &Serves, outage: &Outage, query: &Query) -> BTreeSet<IpAddr> {
+    let mut vips: BTreeSet<IpAddr> = outage.services.keys().map(|key| key.address).collect();
+    vips.retain(|vip| serves_more(theirs, outage, query, |key| key.address == *vip));
+    vips
+}
+
+/// Returns true if, of the services that `counts` selects, a peer serves everything that this member does, and more.
+fn serves_more(
+    theirs: &Serves,
+    outage: &Outage,
+    query: &Query,
+    counts: impl Fn(&ServiceKey) -> bool,
+) -> bool {
+    let only_they_lack = |key: &ServiceKey| counts(key) && !outage.services.contains_key(key);
+    let has_ours = outage.all || !theirs.lacks_more && !theirs.lacks.iter().any(only_they_lack);
+    // A member that serves nothing has named only some of its services.
+    !theirs.blocked && has_ours && proven(theirs, outage, query).any(|key| outage.all || counts(key))
+}
+
+/// Iterates over the services that a peer has served during this member's outage. If the backends are the cause, an earlier
+/// check proves nothing, because they may have died since.
+fn proven<'a>(
+    theirs: &'a Serves,
+    outage: &'a Outage,
+    query: &'a Query,
+) -> impl Iterator<Item = &'a ServiceKey> {
+    query.services.iter().zip(&theirs.answered_ms).filter_map(|(key, answered)| {
+        let age = query.at.saturating_duration_since(*outage.services.get(key)?);
+        (age > Duration::from_millis((*answered)?) || outage.clients.contains_key(key)).then_some(key)
+    })
+}
+
+/// The state machine of self-demotion, as in the diagram above.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DemotionState {
+    /// The member owns its share of the flows.
+    #[default]
+    Serving,
+    /// The member owns no flows.
+    Demoted {
+        /// The peer that serves more.
+        better: MemberId,
+        /// The time since which no peer has served more.
+        recovering_since: Option<Instant>,
+    },
+}
+
+impl DemotionState {
+    /// Returns the next state. `better` is a peer that serves more, and `others` is true if any other member owns flows.
+    #[must_use]
+    fn next(self, now: Instant, better: Option<MemberId>, others: bool) -> Self {
+        match (self, better) {
+            _ if !others => Self::Serving,
+            (_, Some(better)) => Self::Demoted { better, recovering_since: None },
+            (Self::Serving, None) => Self::Serving,
+            (Self::Demoted { better, recovering_since }, None) => {
+                let since = recovering_since.unwrap_or(now);
+                if now.saturating_duration_since(since) >= RECOVERY_DELAY {
+                    Self::Serving
+                } else {
+                    Self::Demoted { better, recovering_since: Some(since) }
+                }
+            }
+        }
+    }
+
+    /// The peer that has the member's flows, if it is demoted.
+    pub const fn better(self) -> Option<MemberId> {
+        match self {
+            Self::Serving => None,
+            Self::Demoted { better, .. } => Some(better),
+        }
+    }
+
+    /// Returns the weight to gossip: 0 while demoted, or else `configured`.
+    pub const fn weight(self, configured: u32) -> u32 {
+        match self {
+            Self::Serving => configured,
+            Self::Demoted { .. } => 0,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

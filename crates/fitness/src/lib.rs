@@ -1,0 +1,81 @@
+//! A member's judgement of its own fitness, sans-io: whether it is cut off, and whether it steps aside for a peer.
+//!
+//! ```text
+//!   own observations ──► Evidence ──┐
+//!                           │       ├──► judge ──► Verdict ──► holds, resets, the weight, the routes, problems
+//!       Queries ◄───────────┘       │
+//!          └──► peers ──► Reports ──┘
+//! ```
+//! The drivers only observe, and the verdict is never an observation. [`routers`] says what the tests of a router mean,
+//! which [`router_watch`] and [`prober`] run.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Instant;
+
+use phalanx_flow::MemberId;
+use phalanx_membership::View;
+
+mod comparison;
+mod isolation;
+pub mod prober;
+mod queries;
+pub mod router_watch;
+pub mod routers;
+
+pub use comparison::{DemotionState, Outage, Serves};
+pub use isolation::{Contact, Isolation, Silences};
+pub use queries::{Queries, Query, Reports};
+
+/// What a member observes.
+#[derive(Clone, Copy, Debug)]
+pub struct Evidence<'a> {
+    /// The member.
+    pub local: MemberId,
+    /// Its view of the members that share its row table.
+    pub view: &'a View,
+    /// It is not leaving, and its configured weight is not 0.
+    pub wants_flows: bool,
+    /// Flows are owned at the site where they enter, so only a peer at this member's site can take its flows.
+    pub owns_at_entry: bool,
+    /// What it cannot serve.
+    pub outage: &'a Outage,
+    /// What it hears from outside the cluster.
+    pub contact: Contact,
+}
+
+/// What a member concludes.
+#[derive(Clone, Debug, Default)]
+pub struct Verdict {
+    /// Whether missing peers have failed, or this member is cut off.
+    pub isolation: Isolation,
+    /// Whether it leaves its flows to a peer.
+    pub flows: DemotionState,
+    /// The VIPs of which a peer serves more, each with that peer, and when it has last shown that.
+    routes: BTreeMap<(IpAddr, MemberId), Instant>,
+    alarm: Option<isolation::Alarm>,
+}
+
+impl Verdict {
+    /// Lists the VIPs whose routes the member leaves to a peer, each with such a peer.
+    pub fn better_served(&self) -> impl Iterator<Item = (IpAddr, MemberId)> {
+        self.routes.keys().copied()
+    }
+}
+
+/// Judges a member. Call it several times per second, and when `peers` has the replies to a query.
+pub fn judge(now: Instant, own: &Evidence<'_>, peers: &Reports, last: &Verdict) -> Verdict {
+    let alarm = isolation::alarm(now, &own.contact, last.alarm);
+    Verdict {
+        isolation: isolation::isolation(now, &own.contact, alarm),
+        flows: comparison::flows(now, own, peers, last.flows),
+        routes: comparison::routes(now, own, peers, &last.routes),
+        alarm,
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "an Instant has no other constructor")]
+fn test_epoch() -> Instant {
+    Instant::now()
+}

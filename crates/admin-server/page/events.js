@@ -26,7 +26,7 @@ const FOLLOWS_WITHIN_MS = 10_000;
 export function eventList(snapshot, { events, missing }, hasLinks) {
   const gap = missing.length > 0 ? [element("p", { class: "notice" }, `The events of ${memberList(snapshot, missing)} are missing.`)] : [];
   if (events.length === 0) return [...gap, element("p", { class: "none" }, "No events.")];
-  const items = events.filter((_, at) => !isRepeated(events, at)).reverse().map((event) => {
+  const items = events.filter((event, at) => !isRepeated(events, at) && !isExplained(events, event)).reverse().map((event) => {
     const link = hasLinks && event.subject.service !== undefined && linkTo(event.subject.service);
     return element(
       "li",
@@ -52,6 +52,15 @@ function headline({ kind, summary }) {
   const outcome = continued === undefined || broken === undefined ? ""
     : `: ${counted(continued, "connection")} continued, ${counted(broken, "may have broken", "may have broken")}${missing.length > 0 ? " (incomplete)" : ""}`;
   return element("p", {}, element("strong", {}, title + outcome));
+}
+
+/**
+ * Returns true if the list has the cut between sites that caused an event. `phalanx events` has the same rule.
+ * @param {Event[]} events
+ * @param {Event} event
+ */
+function isExplained(events, { unreachable_site: site }) {
+  return site !== undefined && events.some(({ subject }) => subject.site === site);
 }
 
 /**

@@ -256,7 +256,8 @@ function healthState(backend) {
   }
   if (backend.ejected) return { tone: "bad", text: "ejected: handshakes fail" };
   if (drained) return { tone: "idle", text: backend.overridden ? `drained by ${backend.overridden.author}` : "drained" };
-  if (backend.awaits_check) return { tone: "good", text: "not checked yet" };
+  if (backend.health_unknown) return { tone: "warn", text: "unknown: no site that uses it can be asked" };
+  if (backend.awaits_check) return { tone: "idle", text: "not checked yet" };
   return { tone: "good", text: backend.health === "healthy" ? "healthy" : "not checked" };
 }
 
@@ -324,10 +325,14 @@ export function advertisements(service, label, vip) {
  * @returns {{ tone: Tone, text: string }}
  */
 export function usableBackends(service) {
-  const tones = service.backends.filter((backend) => !backend.removed).map((backend) => backendState(backend).tone);
+  const backends = service.backends.filter((backend) => !backend.removed);
+  const tones = backends.map((backend) => backendState(backend).tone);
   const usable = tones.filter((tone) => tone === "good").length;
-  const isDead = service.fail_open || service.refuses || (usable === 0 && service.takeover === undefined);
-  return { tone: isDead ? "bad" : service.uses_spares || tones.includes("bad") ? "warn" : "good", text: `${usable} of ${tones.length} usable` };
+  const undecided = backends.filter((backend) => !backend.drain && backend.weight > 0 && (backend.health_unknown || backend.awaits_check));
+  const isDead = service.fail_open || service.refuses || (usable + undecided.length === 0 && service.takeover === undefined);
+  const isDegraded = service.uses_spares || tones.includes("bad") || undecided.some((backend) => backend.health_unknown);
+  const unknown = undecided.length > 0 ? `, ${undecided.length} unknown` : "";
+  return { tone: isDead ? "bad" : isDegraded ? "warn" : unknown ? "idle" : "good", text: `${usable} of ${tones.length} usable${unknown}` };
 }
 
 /**

@@ -78,6 +78,7 @@ pub(crate) async fn apply<S: CatalogSource>(
     path = "/v1/services/-/export",
     params(
         ("source" = Option<String>, Query, nullable = false, description = "`api` (default), `file`, `kubernetes` or `all`"),
+        ("site" = Option<String>, Query, nullable = false, description = "List only the services that have this site and no other. Since version 0.8"),
         ConditionalHeaders,
     ),
     responses(
@@ -93,7 +94,9 @@ pub(crate) async fn export<S: CatalogSource>(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let sources: &[ServiceSource] = match Parameters::of(&uri, &["source"])?.get("source") {
+    let parameters = Parameters::of(&uri, &["source", "site"])?;
+    let site = parameters.site()?;
+    let sources: &[ServiceSource] = match parameters.get("source") {
         None | Some("api") => &[ServiceSource::Api],
         Some("file") => &[ServiceSource::File],
         Some("kubernetes") => &[ServiceSource::Kubernetes],
@@ -110,7 +113,10 @@ pub(crate) async fn export<S: CatalogSource>(
         // The other sources can change while the catalog's tag stays the same.
         preconditions.if_none_match = None;
     }
-    let Tagged { value, etag } = source.export(sources).await?;
+    let Tagged { mut value, etag } = source.export(sources).await?;
+    if let Some(site) = site {
+        value.service.retain(|service| service.has_only_site(&site));
+    }
     let mut response = match preconditions.short_response(etag.as_deref()) {
         Some(response) => response,
         None if accepts(&headers, TOML) => large_response(move || toml_response(&value)).await,

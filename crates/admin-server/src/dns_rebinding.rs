@@ -18,7 +18,7 @@ use crate::error_response::{ApiError, with_problem_type};
 /// Makes `router` reject requests whose host is not an IP address, `localhost` or one of `names`. Requests without a
 /// host, which HTTP/1.0 allows, are accepted.
 ///
-/// `/healthz` accepts any host, because health checkers and proxies send names of their own choice.
+/// `/healthz` and the routes below it accept any host, because health checkers and proxies send names of their own choice.
 pub fn local_names_only(router: Router, names: &[String]) -> Router {
     router.layer(middleware::from_fn_with_state(Arc::<[String]>::from(names), check))
 }
@@ -31,7 +31,8 @@ async fn check(State(names): State<Arc<[String]>>, request: Request, next: Next)
             .iter()
             .filter(|host| !host.is_empty())
             .any(|host| !Authority::try_from(host.as_bytes()).is_ok_and(|host| is_local(&host, &names)));
-    if !is_foreign || request.uri().path() == "/healthz" {
+    let path = request.uri().path();
+    if !is_foreign || path == "/healthz" || path.starts_with(crate::service_health_route::PREFIX) {
         return next.run(request).await;
     }
     let error = "the Host header must be an IP address, localhost or this machine's host name: use a URL such as \

@@ -14,6 +14,8 @@ pub(crate) struct EditParameters {
     force: Option<bool>,
     /// Proceed even if a new VIP, source address or gateway is in use by another host. Since version 0.6.
     take_addresses: Option<bool>,
+    /// Refuse the change unless each service that it adds, changes or removes has only this site, before and after. `prune` then leaves the other services alone, and `force` does not lift it. Since version 0.8.
+    site: Option<String>,
     /// The name that is logged with the change, after the name of the token if there is one.
     author: Option<String>,
 }

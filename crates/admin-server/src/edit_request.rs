@@ -17,7 +17,7 @@ use crate::preconditions::{Preconditions, with_etag};
 pub(crate) const TOML: &str = "application/toml";
 
 /// The query parameters that every change takes.
-const COMMON_PARAMETERS: [&str; 4] = ["dry_run", "force", "take_addresses", "author"];
+const COMMON_PARAMETERS: [&str; 5] = ["dry_run", "force", "take_addresses", "site", "author"];
 
 /// A query string in which every parameter is known, and is given once.
 pub(crate) struct Parameters(Vec<(String, String)>);
@@ -52,6 +52,14 @@ impl Parameters {
         value.map_err(|expected| ApiError::bad_parameter(name, format!("invalid {name}: {expected}")))
     }
 
+    /// Reads `site`. An empty one is refused, because it usually stands for a variable that was not set.
+    pub(crate) fn site(&self) -> Result<Option<String>, ApiError> {
+        self.parsed("site", |name| match name {
+            "" => Err("expected the name of a site".to_owned()),
+            name => Ok(name.to_owned()),
+        })
+    }
+
     pub(crate) fn flag(&self, name: &str) -> Result<bool, ApiError> {
         match self.get(name) {
             Some("true") => Ok(true),
@@ -70,6 +78,7 @@ pub(crate) struct PendingEdit<const PRUNES: bool = false> {
     dry_run: bool,
     pub(crate) force: bool,
     take_addresses: bool,
+    site: Option<String>,
     pub(crate) prune: bool,
     preconditions: Preconditions,
     format: DocumentFormat,
@@ -91,6 +100,7 @@ impl<S: Sync, const PRUNES: bool> FromRequest<S> for PendingEdit<PRUNES> {
             dry_run: parameters.flag("dry_run")?,
             force: parameters.flag("force")?,
             take_addresses: parameters.flag("take_addresses")?,
+            site: parameters.site()?,
             prune: parameters.flag("prune")?,
             preconditions: Preconditions::of(&head.headers)?,
             format: format(&head.headers),
@@ -124,7 +134,7 @@ impl<const PRUNES: bool> PendingEdit<PRUNES> {
         source: std::sync::Arc<impl CatalogSource>,
         edit: Edit,
     ) -> Result<Response, ApiError> {
-        let Self { caller, author, dry_run, force, take_addresses, preconditions, .. } = self;
+        let Self { caller, author, dry_run, force, take_addresses, site, preconditions, .. } = self;
         let Preconditions { if_match, if_none_match } = preconditions;
         let action = describe(&edit);
         let outcome = source.edit(EditRequest {
@@ -132,6 +142,7 @@ impl<const PRUNES: bool> PendingEdit<PRUNES> {
             dry_run,
             force,
             take_addresses,
+            site,
             author: author.clone(),
             if_match,
             if_none_match,

@@ -10,6 +10,7 @@
 //! | TCP without TLS | reading |
 //! | TCP with TLS | reading over HTTPS, and `/healthz` also over plain HTTP |
 //! | TCP with TLS and tokens | what the token allows over HTTPS, and `/healthz` also over plain HTTP |
+//! | `admin.health_listen` | only `/healthz`, the routes below it, and `/livez` |
 //!
 //! Invariant: this crate reads no flow table and contacts no peer. Its data comes from [`AdminSource`] and [`CatalogSource`].
 
@@ -38,6 +39,7 @@ mod page;
 mod preconditions;
 mod router;
 mod routes;
+mod service_health_route;
 mod socket;
 #[cfg(test)]
 mod tests;
@@ -45,6 +47,7 @@ mod tokens;
 
 use std::ffi::CStr;
 use std::io;
+use std::net::SocketAddr;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::sync::Arc;
@@ -82,11 +85,9 @@ impl AdminServer {
         source: &Arc<S>,
     ) -> anyhow::Result<Self> {
         let listen = config.listen;
-        let listener = std::net::TcpListener::bind(listen)
-            .and_then(|listener| listener.set_nonblocking(true).map(|()| listener))
-            .with_context(|| {
-                format!("admin.listen: cannot listen on {listen}: choose a free port on one of this host's addresses")
-            })?;
+        let listener = bind("admin.listen", listen)?;
+        let health_listener = config.health_listen.map(|at| bind("admin.health_listen", at)).transpose()?;
+        let poller_routes = router::poller_router(Arc::clone(source));
         let (actions, file) = open_socket(config.socket.as_deref())?.unzip();
         let socket = config.socket.as_deref().filter(|_| actions.is_some());
         let access = match credentials.as_ref().and_then(Credentials::tokens) {
@@ -112,7 +113,13 @@ impl AdminServer {
                     let Some(listener) = actions else { return };
                     serve(Unix { listener, router: read_write }, IDLE_TIMEOUT, stopped.clone()).await;
                 };
-                tokio::join!(serve(tcp, IDLE_TIMEOUT, stopped.clone()), unix);
+                let health_listener = health_listener.map(TcpListener::from_std).transpose()?;
+                let pollers = async {
+                    let Some(listener) = health_listener else { return };
+                    serve(Tcp { listener, plain: poller_routes, tls: None }, IDLE_TIMEOUT, stopped.clone())
+                        .await;
+                };
+                tokio::join!(serve(tcp, IDLE_TIMEOUT, stopped.clone()), unix, pollers);
                 io::Result::Ok(())
             });
             if let Err(error) = served {
@@ -122,6 +129,17 @@ impl AdminServer {
         })?;
         Ok(Self { stop: Some(stop), thread: Some(thread), _socket: file })
     }
+}
+
+/// Opens the TCP listener of a `setting`.
+fn bind(setting: &str, address: SocketAddr) -> anyhow::Result<std::net::TcpListener> {
+    std::net::TcpListener::bind(address)
+        .and_then(|listener| listener.set_nonblocking(true).map(|()| listener))
+        .with_context(|| {
+            format!(
+                "{setting}: cannot listen on {address}: choose a free port on one of this host's addresses"
+            )
+        })
 }
 
 /// Returns the machine's host name, or an empty string if it is unavailable.

@@ -33,7 +33,7 @@ pub(crate) trait Listener: Send + Sync + 'static {
     fn prepare(self: Arc<Self>, accepted: Self::Accepted) -> impl Future<Output = io::Result<Client>> + Send;
 }
 
-/// The listener on `admin.listen`. With TLS, the same port serves both HTTPS and plain HTTP.
+/// The listener on `admin.listen` or `admin.health_listen`. With TLS, the same port serves both HTTPS and plain HTTP.
 pub(crate) struct Tcp {
     pub(crate) listener: TcpListener,
     /// The routes for plain HTTP.

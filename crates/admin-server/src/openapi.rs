@@ -32,6 +32,7 @@ use crate::{actions, catalog_routes, connection_route, history_routes, on_call_r
         routes::changes,
         routes::explain,
         routes::health,
+        crate::service_health_route::service_health,
         routes::liveness,
         routes::metrics_text,
         actions::taken,

@@ -12,6 +12,7 @@ use crate::access_level::{AccessLevel, Authenticator, authenticate};
 use crate::body_admission::{FREE_BYTES, admit};
 use crate::error_response::{ApiError, accepts, negotiate_problem_type};
 use crate::routes::{changes, explain, health, liveness, members, metrics_text, status};
+use crate::service_health_route::{self, service_health};
 use crate::{actions, catalog_routes, connection_route, history_routes, on_call_routes, page};
 
 /// Returns the admin API for `source`, on a listener with the rights in `access`.
@@ -20,6 +21,7 @@ pub fn router<S: AdminSource + CatalogSource>(source: Arc<S>, access: &AccessLev
     let public = Router::new()
         .route("/", get(index))
         .route("/healthz", get(health::<S>))
+        .route(service_health_route::PATH, get(service_health::<S>))
         .route("/livez", get(liveness::<S>));
     let public = page::FILES
         .iter()
@@ -52,8 +54,19 @@ pub fn router<S: AdminSource + CatalogSource>(source: Arc<S>, access: &AccessLev
 pub fn health_only_router<S: AdminSource>(source: Arc<S>) -> Router {
     let error = "this listener answers only /healthz and /livez without TLS: use https://, or the Unix socket on the \
                  member's host";
+    probes(source, error)
+}
+
+/// Returns the routes of `admin.health_listen`.
+pub(crate) fn poller_router<S: AdminSource>(source: Arc<S>) -> Router {
+    probes(source, "this listener answers only /healthz, /healthz/services/{name} and /livez")
+}
+
+/// Returns the health routes. All other paths are refused with `error`.
+fn probes<S: AdminSource>(source: Arc<S>, error: &'static str) -> Router {
     Router::new()
         .route("/healthz", get(health::<S>).fallback(no_method))
+        .route(service_health_route::PATH, get(service_health::<S>).fallback(no_method))
         .route("/livez", get(liveness::<S>).fallback(no_method))
         .fallback(async move || ApiError::new(StatusCode::FORBIDDEN, error))
         .layer(middleware::from_fn(negotiate_problem_type))
@@ -73,7 +86,7 @@ async fn index(headers: HeaderMap) -> Response {
 }
 
 async fn no_route() -> ApiError {
-    let error = "no such route: GET /v1/status, /v1/members, /v1/services, /v1/connections, /v1/top, /v1/problems, /v1/events, /v1/doctor, /v1/changes, /v1/explain, /healthz, /livez, /metrics, /v1/actions or /openapi.json, or open / in a browser; for actions, POST to /v1/drain, /v1/undrain, /v1/weight, /v1/block, /v1/unblock, /v1/leave, /v1/forget, /v1/rebalance or /v1/reload; for the service catalog, use /v1/services/-/export, /v1/services/{name}, /v1/services/{name}/backends/{address}, /v1/history, /v1/history/{revision}/rollback or /v1/conflicts";
+    let error = "no such route: GET /v1/status, /v1/members, /v1/services, /v1/connections, /v1/top, /v1/problems, /v1/events, /v1/doctor, /v1/changes, /v1/explain, /healthz, /healthz/services/{name}, /livez, /metrics, /v1/actions or /openapi.json, or open / in a browser; for actions, POST to /v1/drain, /v1/undrain, /v1/weight, /v1/block, /v1/unblock, /v1/leave, /v1/forget, /v1/rebalance or /v1/reload; for the service catalog, use /v1/services/-/export, /v1/services/{name}, /v1/services/{name}/backends/{address}, /v1/history, /v1/history/{revision}/rollback or /v1/conflicts";
     ApiError::new(StatusCode::NOT_FOUND, error)
 }
 

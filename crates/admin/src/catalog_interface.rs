@@ -83,6 +83,9 @@ pub struct EditRequest {
     pub force: bool,
     /// Proceed even if another host uses a new VIP, source address or gateway.
     pub take_addresses: bool,
+    /// Refuse the edit unless each service that it adds, changes or removes has only this site, before and after. Pruning
+    /// leaves the other services alone.
+    pub site: Option<String>,
     /// The name that is logged with the change.
     pub author: String,
     /// The `If-Match` header.

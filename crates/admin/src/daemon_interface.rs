@@ -13,7 +13,7 @@ use crate::orders::{Done, ForgetOrder, LeaveOrder, Order};
 use crate::overview::{Overview, Reload};
 use crate::problem_types::ClusterProblems;
 use crate::top_types::{TopClients, TopQuery};
-use crate::types::{Changes, Explain, Health, Members, Services};
+use crate::types::{Changes, Explain, Health, Members, ServiceHealth, Services};
 
 /// An action that an operator requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,6 +71,15 @@ pub enum Freshness {
     Current,
 }
 
+/// Whether a service's health depends on its backends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackendCondition {
+    /// A regular backend of the member's site must be healthy and undrained.
+    Required,
+    /// The backends do not count.
+    Ignored,
+}
+
 /// The flow that `phalanx explain` asks about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FlowQuery {
@@ -121,6 +130,9 @@ pub trait AdminSource: Send + Sync + 'static {
     fn explain(self: Arc<Self>, flow: FlowQuery) -> impl Future<Output = Explain> + Send;
     /// Returns whether this member is ready, and whether it is safe to lose.
     fn health(&self) -> Health;
+    /// Returns whether this member's site serves a service, without blocking. It is `None` if the member is ready and knows
+    /// no such service.
+    fn service_health(&self, name: &str, backends: BackendCondition) -> Option<ServiceHealth>;
     /// Returns the parts of the daemon that have stalled, without blocking.
     fn stalled(&self) -> Vec<&'static str>;
     /// Performs an operator's action, which may take a long time.

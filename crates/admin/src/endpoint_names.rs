@@ -60,6 +60,7 @@ impl BackendStatus {
             spare: false,
             health: BackendHealth::Unchecked,
             awaits_check: false,
+            health_unknown: false,
             reason: None,
             down_since_ms: None,
             check_ms: None,

@@ -56,6 +56,10 @@ pub struct Event {
     /// The figures of a failover, a leave, a partition or a backend's failure that has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub summary: Option<EventSummary>,
+    /// The site whose problem `site_unreachable`, or its end, explains this event. Displays for people leave the event out
+    /// if they list that problem's. Since version 0.8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unreachable_site: Option<String>,
 }
 
 /// The kind of an event. Each kind has its own share of the history, so that many events of one cannot erase another.

@@ -16,6 +16,7 @@
 //! | `GET /v1/changes` | [`Changes`] |
 //! | `GET /v1/explain?src=IP:PORT&dst=IP:PORT&protocol=tcp` | [`Explain`] |
 //! | `GET /healthz` | [`Health`]; status 503 while the member is not ready |
+//! | `GET /healthz/services/{name}` | [`ServiceHealth`]; status 503 while clients should use another site |
 //! | `GET /metrics` | the [`metrics`], for Prometheus |
 //! | `GET /v1/actions` | [`Actions`]: whether this listener accepts the POST routes |
 //! | `POST /v1/drain`, `/v1/undrain`, `/v1/weight`, `/v1/block`, `/v1/unblock`, `/v1/leave`, `/v1/forget`, `/v1/rebalance` | [`Done`] |
@@ -61,7 +62,7 @@ pub use connection_types::{
     ConnectionBackend, ConnectionClient, ConnectionQuery, ConnectionService, ConnectionState,
     ConnectionStatus, Connections,
 };
-pub use daemon_interface::{Action, AdminSource, FlowQuery, Freshness, Refusal};
+pub use daemon_interface::{Action, AdminSource, BackendCondition, FlowQuery, Freshness, Refusal};
 pub use doctor_types::{DoctorCheck, DoctorReport, Finding, Outcome};
 pub use duration::rough_duration;
 pub use event_types::{Event, EventKind, EventQuery, EventSummary, Events};
@@ -82,7 +83,7 @@ pub use top_types::{TopClient, TopClients, TopQuery};
 pub use types::{Announcement, VipStatus};
 pub use types::{
     BackendHealth, BackendStatus, Change, ChangeLevel, Changes, ErrorBody, Explain, Health, Holder,
-    LostMember, MemberStatus, Members, Override, Ranked, ServiceStatus, Services, SiteLink, SiteStatus,
-    Traffic,
+    LostMember, MemberStatus, Members, Override, Ranked, ServiceHealth, ServiceStatus, Services, SiteLink,
+    SiteStatus, Traffic,
 };
 pub use types::{Coverage, Handshakes, Rates, Usage};

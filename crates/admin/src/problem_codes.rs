@@ -94,7 +94,7 @@ codes! {
         "Run `phalanx undrain` when it may take connections again";
     /// See [drains during a partition](sites.md#automatic-drains-during-a-partition).
     FailoverDisputed = "failover_disputed" Critical
-        "One side of a partition has failed over from a backend that stayed healthy for the other side, so two servers may have taken writes"
+        "Some members have failed over from a backend that worked for others, as in a partition, so two servers may have taken writes"
         "Compare the servers' data; then run `phalanx drain` for the backend to confirm the failover, or `phalanx undrain` to return to it";
     /// See [failed backends](../operate/failed-backends.md).
     ServiceFailsOpen = "service_fails_open" Critical
@@ -206,7 +206,7 @@ codes! {
         "Check the link between the sites, and the members there; `phalanx members` shows which other sites still reach it";
     /// It ends when the member returns, is [replaced or forgotten](../operate/members.md#replace-or-forget-a-failed-member), or after 24 hours.
     MemberDown = "member_down" Warning
-        "A member has failed, and its connections have failed over"
+        "A member has failed, or is cut off"
         "Restart it, or let its gossip pass if it is running, and change no other member until the rest are safe to lose";
     /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other).
     MemberCannotJoin = "member_cannot_join" Critical raise_after 10

@@ -145,7 +145,8 @@ pub struct MemberStatus {
     /// The new weight, if the pending change is one of weight.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pending_weight: Option<u32>,
-    /// During a planned membership change, whether the member has sent all its records for that change.
+    /// During a planned membership change at its site, whether the member has sent all its records for that change.
+    /// Otherwise, since version 0.8, whether it is active and alive. Only its own `/healthz` says whether it takes traffic.
     pub ready: bool,
     /// The number of flows that the member holds, as it last reported.
     pub flows: u64,
@@ -315,6 +316,10 @@ pub struct ServiceStatus {
     /// The connections and rates of the service in the whole cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub usage: Option<Usage>,
+    /// True if no connection of this service is uncounted. That can hold without `coverage.complete`, if the members that
+    /// could not be asked are at sites that do not have the service. Otherwise absent. Since version 0.8.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub usage_complete: bool,
     /// The configured backends in configuration order, followed by removed backends that still have flows.
     pub backends: Vec<BackendStatus>,
 }
@@ -372,6 +377,10 @@ pub struct BackendStatus {
     /// True if the backend has a health check that has not decided yet. `health` is then `unchecked`.
     #[serde(default)]
     pub awaits_check: bool,
+    /// True if only other sites use the backend, and none of them can be asked about it. `health` is then `unchecked`.
+    /// Otherwise absent. Since version 0.8.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub health_unknown: bool,
     /// The reason for the last failed check, while the backend is unhealthy.
     #[serde(default)]
     pub reason: Option<String>,
@@ -592,6 +601,15 @@ pub struct Health {
     /// Further information that affects neither `ready` nor `safe_to_lose`.
     #[serde(default)]
     pub notes: Vec<String>,
+}
+
+/// The response of `/healthz/services/{name}`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ServiceHealth {
+    /// True if clients of the service should be sent to this member's site.
+    pub serving: bool,
+    /// Why they should not, or null if they should.
+    pub reason: Option<String>,
 }
 
 /// The body of an error response, on any route.

@@ -237,6 +237,11 @@ impl Advertiser {
         self.change(|state| replace(&mut state.inputs.better_served, vips));
     }
 
+    /// Sets the VIPs that other sites may leave to this one, because it has a healthy backend for them.
+    pub fn set_with_healthy_backends(&self, vips: BTreeSet<IpAddr>) {
+        self.change(|state| replace(&mut state.inputs.with_healthy_backends, vips));
+    }
+
     /// Applies `member.advertise`. While it is false, all VIPs and gateways are withdrawn.
     pub fn set_enabled(&self, enabled: bool) {
         self.change(|state| replace(&mut state.inputs.disabled, !enabled));

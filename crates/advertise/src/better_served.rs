@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use phalanx_config::{AllDown, BackendSpec, ServiceSpec};
 use phalanx_flow::MemberId;
+use phalanx_health::HealthTable;
 
 use crate::vip_offer::Member;
 
@@ -13,15 +14,58 @@ use crate::vip_offer::Member;
 pub struct BetterServed {
     /// The member withdraws its route only while one of these advertises one.
     pub peers: BTreeSet<MemberId>,
+    /// That peer must also report a healthy backend, because this member cannot check the backends that it uses.
+    pub needs_healthy_backend: bool,
     /// The reason, as a clause.
     pub why: String,
 }
 
 impl BetterServed {
     pub(crate) fn is_routed(&self, vip: IpAddr, members: &[Member]) -> bool {
-        members
-            .iter()
-            .any(|peer| self.peers.contains(&peer.id) && peer.eligible && peer.routes(vip) == Some(true))
+        let is_healthy = |peer: &Member| {
+            peer.offer.as_ref().is_some_and(|offer| offer.with_healthy_backends.contains(&vip))
+        };
+        let mut peers = members.iter().filter(|peer| self.peers.contains(&peer.id) && peer.eligible);
+        peers.any(|peer| peer.routes(vip) == Some(true) && (is_healthy(peer) || !self.needs_healthy_backend))
+    }
+}
+
+/// What a site's own checks say about the VIPs that other sites may have too, with `owner_site = "local"`.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct AnycastHealth {
+    /// One of their services has a healthy backend that takes new connections.
+    pub served: BTreeSet<IpAddr>,
+    /// All backends of all their services fail their checks. A drain is no failure.
+    pub failed: BTreeSet<IpAddr>,
+}
+
+impl AnycastHealth {
+    /// Judges the site's share of the `services`.
+    pub fn new(services: &[ServiceSpec], health: &HealthTable) -> Self {
+        let mut vips = Self::default();
+        let mut not_failed = BTreeSet::new();
+        for service in services.iter().filter(|service| service.sites.len() != 1) {
+            for backend in &service.backends {
+                let id = service.backend_id(backend);
+                if health.is_unhealthy(service.key(), id) {
+                    vips.failed.insert(service.address);
+                    continue;
+                }
+                not_failed.insert(service.address);
+                if backend.effective_weight() > 0 && health.is_usable(service.key(), id) {
+                    vips.served.insert(service.address);
+                }
+            }
+        }
+        vips.failed.retain(|vip| !not_failed.contains(vip));
+        vips
+    }
+
+    /// Returns the failed VIPs, which are left to those of the `remote` members that have a healthy backend.
+    pub fn better_served(&self, remote: &BTreeSet<MemberId>) -> impl Iterator<Item = (IpAddr, BetterServed)> {
+        let why = "all of its backends fail their checks at this site, but another site has a healthy one";
+        let better = BetterServed { peers: remote.clone(), needs_healthy_backend: true, why: why.to_owned() };
+        self.failed.iter().map(move |vip| (*vip, better.clone()))
     }
 }
 
@@ -53,7 +97,7 @@ pub fn without_local_backends(
             "no backend of service {} at this site takes new connections, but another site's do",
             service.name
         );
-        vips.entry(service.address).or_insert(BetterServed { peers, why });
+        vips.entry(service.address).or_insert(BetterServed { peers, needs_healthy_backend: false, why });
     }
     vips
 }
@@ -62,6 +106,61 @@ pub fn without_local_backends(
 mod tests {
     use super::*;
     use crate::backend_monitor::tests::service;
+    use crate::vip_offer::tests::member;
+    use crate::vip_offer::{Offer, VipOffer};
+
+    #[test]
+    fn vip_has_failed_only_if_all_backends_of_all_its_services_have() {
+        // Each word is a service of the VIP. A backend is healthy (`.`), unhealthy (`x`), drained (`d`) or not checked yet (`?`).
+        for (backends, is_served, has_failed) in [
+            ("x.", true, false),
+            ("xx", false, true),
+            ("xx x", false, true),
+            ("xx .", true, false),
+            ("xd", false, false),
+            ("dd", false, false),
+            ("x?", false, false),
+            ("", false, false),
+        ] {
+            let mut services = Vec::new();
+            let mut results = Vec::new();
+            for (port, states) in (80..).zip(backends.split(' ')) {
+                let drained: Vec<bool> = states.chars().map(|state| state == 'd').collect();
+                let one = service(&drained).with_port(port);
+                for (backend, state) in one.backends.iter().zip(states.chars()) {
+                    let result = match state {
+                        'x' => phalanx_health::Health::Unhealthy,
+                        '?' => phalanx_health::Health::Starting,
+                        _ => phalanx_health::Health::Healthy,
+                    };
+                    results.push((one.key(), one.backend_id(backend), result));
+                }
+                services.push(one);
+            }
+            let vips = AnycastHealth::new(&services, &HealthTable::default().next(&services, results));
+            assert_eq!(
+                [!vips.served.is_empty(), !vips.failed.is_empty()],
+                [is_served, has_failed],
+                "{backends}"
+            );
+        }
+    }
+
+    #[test]
+    fn failed_vip_is_left_only_to_a_site_that_advertises_it_and_has_a_healthy_backend() {
+        let vip = IpAddr::from([192, 0, 2, 1]);
+        let own = AnycastHealth { failed: [vip].into(), ..AnycastHealth::default() };
+        let (_, better) = own.better_served(&[MemberId(2)].into()).next().unwrap();
+        for (route, is_healthy) in [(true, true), (true, false), (false, true)] {
+            let services = phalanx_membership::Digest(0);
+            let offer = Offer {
+                vips: [(vip, VipOffer { services, agreed: true, l2: false, route })].into(),
+                with_healthy_backends: is_healthy.then_some(vip).into_iter().collect(),
+                ..Offer::default()
+            };
+            assert_eq!(better.is_routed(vip, &[member(2, offer)]), route && is_healthy);
+        }
+    }
 
     #[test]
     fn site_without_usable_backends_yields_only_to_sites_that_have_some() {

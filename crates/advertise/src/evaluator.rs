@@ -37,6 +37,8 @@ pub(crate) struct Inputs {
     /// The stage of a planned withdrawal, and [`Offer::residual_traffic`].
     pub(crate) shutdown: Option<(crate::Shutdown, u64)>,
     pub(crate) better_served: BTreeMap<IpAddr, BetterServed>,
+    /// See [`Offer::with_healthy_backends`].
+    pub(crate) with_healthy_backends: BTreeSet<IpAddr>,
     pub(crate) drained: bool,
     /// An override has drained this member's site, so it advertises no routes.
     pub(crate) site_drained: bool,
@@ -192,6 +194,7 @@ impl Evaluator {
             router_tests: inputs.routers.clone(),
             undecided: addresses().filter(|address| inputs.is_undecided(*address)).collect(),
             wavering: inputs.servers.iter().filter(|own| own.is_wavering).map(|own| own.service).collect(),
+            with_healthy_backends: inputs.with_healthy_backends.clone(),
         };
         let handicaps = Handicaps::new(self.local, &inputs.members);
         let yielded = std::mem::take(&mut self.yielded);

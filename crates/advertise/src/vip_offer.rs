@@ -65,6 +65,9 @@ pub struct Offer {
     /// The services whose server on this member [is wavering](crate::OwnServer::is_wavering).
     #[serde(deserialize_with = "absent_as_default")]
     pub(crate) wavering: BTreeSet<ServiceKey>,
+    /// With `owner_site = "local"`, the VIPs of several sites for which the member has a healthy backend. Since version 0.8.
+    #[serde(deserialize_with = "absent_as_default")]
+    pub(crate) with_healthy_backends: BTreeSet<IpAddr>,
 }
 
 /// The floating gateways of NAT backends, each with the VIPs of its services.

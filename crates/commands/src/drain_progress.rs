@@ -76,11 +76,13 @@ impl DrainedBackend {
         Some(Self::of(found, name))
     }
 
-    fn statuses<'a>(&self, services: &'a Services) -> Vec<&'a BackendStatus> {
+    fn service<'a>(&self, services: &'a Services) -> Option<&'a ServiceStatus> {
         let (vip, port, protocol) = &self.service;
-        let mut services = services.services.iter();
-        let service = services.find(|one| (&one.address, &one.port, &one.protocol) == (vip, port, protocol));
-        let backends = service.into_iter().flat_map(|service| &service.backends);
+        services.services.iter().find(|one| (&one.address, &one.port, &one.protocol) == (vip, port, protocol))
+    }
+
+    fn statuses<'a>(&self, services: &'a Services) -> Vec<&'a BackendStatus> {
+        let backends = self.service(services).into_iter().flat_map(|service| &service.backends);
         backends.filter(|one| self.name.selects(one.key())).collect()
     }
 
@@ -161,7 +163,7 @@ impl DrainedBackend {
             || coverage.age_ms > elapsed_ms
         {
             DrainProgress::Waiting(counts)
-        } else if !coverage.complete {
+        } else if !coverage.complete && !self.service(services).is_some_and(|one| one.usage_complete) {
             DrainProgress::Uncertain(format!("{counts}, but {}", coverage.warnings.join("; ")))
         } else if dormant_after_deadline > 0 {
             DrainProgress::Probing {
@@ -399,6 +401,11 @@ mod tests {
         assert!(progress(|all| usage(all).half_open = 1).ends_with(r#"81 closing, 1 half-open")"#));
         assert!(progress(|all| all.coverage.as_mut().unwrap().age_ms = 501).starts_with("Waiting"));
         assert!(progress(|all| all.coverage.as_mut().unwrap().complete = false).starts_with("Uncertain"));
+        let silent_elsewhere = progress(|all| {
+            all.coverage.as_mut().unwrap().complete = false;
+            all.services[0].usage_complete = true;
+        });
+        assert!(silent_elsewhere.starts_with("Done"), "{silent_elsewhere}");
         assert!(progress(|all| all.coverage = None).starts_with("Uncertain"));
         assert!(progress(|all| all.services[0].backends[0].drain = false).starts_with("Failed"));
         let renamed = progress(|all| (all.services[0].name, usage(all).active) = ("www".into(), 1));

@@ -192,7 +192,7 @@ pub(crate) fn services(answer: &Services, names: &MemberNames) -> String {
                 }
                 .to_owned(),
                 match backend.health {
-                    BackendHealth::Unchecked if backend.awaits_check => "unknown",
+                    BackendHealth::Unchecked if backend.awaits_check || backend.health_unknown => "unknown",
                     BackendHealth::Unchecked => "-",
                     BackendHealth::Healthy => "healthy",
                     BackendHealth::Unhealthy => "UNHEALTHY",
@@ -435,6 +435,7 @@ mod tests {
             denied_sources: Vec::new(),
             stateless: false,
             takeover: None,
+            usage_complete: false,
             fail_open: false,
             refuses: false,
             uses_spares: false,

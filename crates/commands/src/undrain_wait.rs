@@ -106,6 +106,8 @@ fn obstacle(backend: &BackendStatus, passed_before: Option<u64>) -> Option<Strin
                 .as_ref()
                 .map_or_else(|| "is unhealthy".to_owned(), |reason| format!("is unhealthy ({reason})")),
         )
+    } else if backend.health_unknown {
+        Some("is used only by sites that this member cannot ask".to_owned())
     } else if backend.awaits_check || passed_before.is_some() && backend.checks_passed == passed_before {
         Some("has not passed its next check yet".to_owned())
     } else {

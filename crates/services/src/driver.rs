@@ -55,11 +55,13 @@ pub trait Daemon: Send + Sync + 'static {
     ) -> impl Future<Output = Replies<Vec<u8>>> + Send;
     /// Puts these applied services in force. After an error nothing has changed.
     fn install(&self, applied: Arc<Vec<ServiceSpec>>) -> impl Future<Output = Result<(), String>> + Send;
-    /// Counts the cluster's open connections of each service. Returns `None` if some may be uncounted.
-    fn connections(
+    /// Counts the cluster's connections and handshakes of each service. Returns `None` if some may be uncounted.
+    fn usage(
         self: Arc<Self>,
         services: Vec<ServiceKey>,
-    ) -> impl Future<Output = Option<Vec<u64>>> + Send;
+    ) -> impl Future<Output = Option<Vec<phalanx_admin::Usage>>> + Send;
+    /// Whether a member has failed, and is still listed as lost.
+    fn has_lost_member(&self) -> bool;
     /// The services that are in force, at any site.
     fn configured(&self) -> Arc<Configured>;
     /// The overrides that are in force.

@@ -12,6 +12,7 @@ use phalanx_config::{
 use phalanx_flow::Method;
 use phalanx_forwarder::{BackendKey, ServiceKey};
 
+use self::sites::Stated;
 use crate::applied::{Applied, definition, describe, identity, parse};
 use crate::history;
 
@@ -19,6 +20,7 @@ const fn has_backends(service: &ServiceSpec) -> bool {
     service.on_members.is_some() || !service.backends.is_empty()
 }
 
+mod sites;
 #[cfg(test)]
 mod tests;
 
@@ -36,6 +38,8 @@ pub(crate) struct Editor<'a> {
     pub(crate) stamp: Stamp,
     /// A member that this one cannot ask may have made edits.
     pub(crate) has_absent_member: bool,
+    /// This member's site, and those of the members that have answered it.
+    pub(crate) reachable_sites: BTreeSet<String>,
     /// The sites of the members, if each has its own row table.
     pub(crate) local_sites: Vec<String>,
 }
@@ -52,6 +56,10 @@ pub(crate) struct Edited {
     pub(crate) target: Option<String>,
     /// The services in force whose connections the edit puts at risk, as they were before it.
     pub(crate) at_risk: Vec<(ServiceSpec, Risk)>,
+    /// The sites that have one of the stated or removed services, before or after the edit. `None` stands for all.
+    pub(crate) affected_sites: Option<BTreeSet<String>>,
+    /// The names of the unchanged services that are written again, because an absent member may have changed them.
+    pub(crate) restated: Vec<String>,
     pub(crate) warnings: Vec<EditWarning>,
 }
 
@@ -60,6 +68,8 @@ pub(crate) struct Edited {
 pub(crate) enum Risk {
     /// The service is removed, or gets another VIP, protocol or first port.
     Removed,
+    /// The service is removed by a document that seems to be another site's, so recent clients count too.
+    RemovedByOtherSite,
     /// The service's range loses ports at its end.
     Narrowed,
     /// Another service takes one of its NAT backends, and with it the backend's replies.
@@ -79,7 +89,18 @@ impl Editor<'_> {
     pub(crate) fn edit(&self, request: &EditRequest) -> Result<Edited, EditRefusal> {
         self.check_preconditions(request)?;
         let mut warnings = Vec::new();
-        let (desired, target) = self.desired(request, &mut warnings)?;
+        let (mut desired, target) = self.desired(request, &mut warnings)?;
+        let other_sites = self.removed_by_other_site(request, &desired);
+        self.keep_to_sites(request, &mut desired)?;
+        let versions = || self.stated(&desired).flat_map(Stated::versions);
+        let affected_sites = versions()
+            .all(|service| !service.sites.is_empty())
+            .then(|| versions().flat_map(|service| service.sites.iter().cloned()).collect());
+        let mut restated = Vec::new();
+        if self.has_absent_member {
+            let unchanged = self.stated(&desired).filter(|one| !one.is_changed);
+            restated.extend(unchanged.filter_map(|one| Some(one.after?.name.clone())));
+        }
 
         let mut catalog = self.applied.catalog.clone();
         let statement = Statement {
@@ -99,10 +120,62 @@ impl Editor<'_> {
         self.check_together(&applied, &desired, &in_file, &mut warnings)?;
         let touched = desired.keys().filter_map(|identity| self.applied.service(identity));
         let in_force = touched.filter(|service| !in_file.contains(&service.key()));
-        let at_risk = at_risk(in_force, &desired, &self.local_sites);
+        let mut at_risk = at_risk(in_force, &desired, &self.local_sites);
+        for (service, risk) in &mut at_risk {
+            if *risk == Risk::Removed && other_sites.contains(&service.key()) {
+                *risk = Risk::RemovedByOtherSite;
+            }
+        }
         let stated =
             desired.into_iter().filter_map(|(identity, service)| service.map(|_| identity)).collect();
-        Ok(Edited { at_risk, applied, version, stated, target, warnings: first(warnings.into_iter()) })
+        let warnings = first(warnings.into_iter());
+        Ok(Edited { applied, version, stated, target, at_risk, affected_sites, restated, warnings })
+    }
+
+    fn stated<'a>(&'a self, desired: &'a Desired) -> impl Iterator<Item = Stated<'a>> {
+        desired.iter().map(|(identity, after)| self.compare(identity, after.as_ref()))
+    }
+
+    fn compare<'a>(&'a self, identity: &str, after: Option<&'a ServiceSpec>) -> Stated<'a> {
+        let stored = self.applied.catalog.service(identity).and_then(|service| service.definition());
+        Stated { before: self.applied.service(identity), after, is_changed: stored != after.map(definition) }
+    }
+
+    /// Refuses the changes outside the request's site. Drops the unchanged services that only other sites may restate,
+    /// because that would undo what those have changed meanwhile.
+    fn keep_to_sites(&self, request: &EditRequest, desired: &mut Desired) -> Result<(), EditRefusal> {
+        let site = request.site.as_deref();
+        if site.is_some() && request.edit == Edit::Acknowledge {
+            let message = "the conflicts of all sites are acknowledged together; omit the site".to_owned();
+            return Err(EditRefusal::Other(Refusal::Invalid("site", message)));
+        }
+        if let Some(why) = site.and_then(|site| sites::refusal(site, self.stated(desired))) {
+            return Err(EditRefusal::Other(Refusal::Conflict(why)));
+        }
+        if site.is_none() && !self.has_absent_member {
+            return Ok(());
+        }
+        desired.retain(|identity, after| {
+            let stated = self.compare(identity, after.as_ref());
+            let is_out_of_scope =
+                site.is_some_and(|site| !stated.after.is_some_and(|service| service.has_only_site(site)));
+            stated.is_changed || !is_out_of_scope && !stated.is_only_outside(&self.reachable_sites)
+        });
+        Ok(())
+    }
+
+    /// Returns the services that a document removes, although they seem to be another site's.
+    fn removed_by_other_site(&self, request: &EditRequest, desired: &Desired) -> HashSet<ServiceKey> {
+        if request.site.is_some() || !matches!(request.edit, Edit::Apply { .. } | Edit::PutService { .. }) {
+            return HashSet::new();
+        }
+        let document: Vec<&ServiceSpec> = desired.values().flatten().collect();
+        let removed = desired.iter().filter(|(_, after)| after.is_none());
+        let removed = removed.filter_map(|(identity, _)| self.applied.service(identity));
+        removed
+            .filter(|service| sites::is_of_another_site(service, &document))
+            .map(ServiceSpec::key)
+            .collect()
     }
 
     /// Returns the services that an edit wants in force, or none if it is invalid.
@@ -164,7 +237,12 @@ impl Editor<'_> {
                 }
                 let mut desired = self.replacing(services);
                 if *prune {
-                    for (identity, _) in self.applied.catalog.services() {
+                    let is_in_scope = |identity: &str| {
+                        request.site.as_deref().is_none_or(|site| {
+                            self.applied.service(identity).is_some_and(|service| service.has_only_site(site))
+                        })
+                    };
+                    for (identity, _) in self.applied.catalog.services().filter(|(one, _)| is_in_scope(one)) {
                         desired.entry(identity.to_owned()).or_default();
                     }
                 }

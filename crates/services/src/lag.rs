@@ -1,6 +1,6 @@
 //! Finds and describes the members whose catalog is not current.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use phalanx_admin::{EditResult, LaggingMember};
@@ -56,14 +56,33 @@ pub(crate) struct Confirmation {
     pub(crate) answer: Result<(Progress, LeftOut), NoReply>,
 }
 
-/// Adds each member's answer to the result of an edit that wants the services `stated` in force. The members in `silent`
-/// did not answer before the edit.
+/// What an edit expects of the members.
+pub(crate) struct Expected {
+    /// The identities of the services that it wants in force.
+    pub(crate) stated: BTreeSet<String>,
+    /// The members of the other sites that have none of its services, each with its site. Their silence is no lag.
+    pub(crate) unaffected: BTreeMap<MemberId, String>,
+}
+
+/// Adds each member's answer to the result of an edit. The members in `silent` did not answer before the edit.
 pub(crate) fn report(
     result: &mut EditResult,
-    stated: &BTreeSet<String>,
+    Expected { stated, unaffected }: &Expected,
     silent: &[(u32, String)],
-    answers: Vec<Confirmation>,
+    mut answers: Vec<Confirmation>,
 ) {
+    let unconfirmed = answers.iter().filter(|one| one.answer.is_err()).map(|one| one.id);
+    let unanswered = silent.iter().map(|(id, _)| MemberId(*id));
+    let unanswered = unanswered.filter(|id| answers.iter().all(|one| one.id != *id));
+    let excused: BTreeSet<&String> =
+        unconfirmed.chain(unanswered).filter_map(|id| unaffected.get(&id)).collect();
+    for site in excused {
+        result.notes.push(format!(
+            "site {site} did not confirm the change, but has none of its services; it gets the change later"
+        ));
+    }
+    answers.retain(|one| one.answer.is_ok() || !unaffected.contains_key(&one.id));
+    let silent: Vec<_> = silent.iter().filter(|(id, _)| !unaffected.contains_key(&MemberId(*id))).collect();
     let (mut unstored, members) = (Vec::new(), answers.len());
     // The wait for a silent member often ends only when the cluster removes it.
     for (member, why) in silent.iter().filter(|(member, _)| !answers.iter().any(|one| one.id.0 == *member)) {
@@ -108,5 +127,28 @@ pub(crate) fn report(
     } else if !unstored.is_empty() {
         let names = unstored.join(", ");
         result.warn(format!("nothing is stored on {names}, because member.state_dir is not set there"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn silent_member_lags_unless_its_site_is_unaffected() {
+        // Member 2 is silent throughout, and member 3 has left the view since it was asked.
+        for (unaffected, lagging) in [(&[][..], &[3, 2][..]), (&[2], &[3]), (&[2, 3], &[])] {
+            let expected = Expected {
+                stated: BTreeSet::new(),
+                unaffected: unaffected.iter().map(|id| (MemberId(*id), "b".to_owned())).collect(),
+            };
+            let stored = Progress { has_state_directory: true, ..Progress::default() };
+            let answers = [(1, Ok((stored, LeftOut::default()))), (2, Err(NoReply::Silent(String::new())))]
+                .map(|(id, answer)| Confirmation { id: MemberId(id), name: String::new(), answer });
+            let mut result = EditResult::default();
+            report(&mut result, &expected, &[(2, String::new()), (3, String::new())], answers.into());
+            assert_eq!(result.lagging.iter().map(|one| one.member).collect::<Vec<_>>(), lagging);
+            assert_eq!(result.notes.len(), usize::from(!unaffected.is_empty()));
+        }
     }
 }

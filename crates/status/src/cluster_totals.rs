@@ -3,7 +3,7 @@
 //! Each member scans its flow table into [`FlowCounts`], and answers a peer with a [`Report`]. The asking member adds
 //! the reports up to the [`ClusterTotals`].
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::time::Instant;
 
@@ -115,6 +115,8 @@ pub struct ClusterTotals {
     /// Each reporting member's observations of takeovers.
     takeovers: BTreeMap<MemberId, Observations>,
     coverage: Coverage,
+    /// See [`Reports::incomplete`].
+    incomplete: BTreeSet<Option<String>>,
 }
 
 impl FlowCounts {
@@ -197,7 +199,13 @@ impl ClusterTotals {
             members: reports.received.iter().map(|(id, report)| (*id, totals(report))).collect(),
             takeovers: reports.received.iter().map(|(id, report)| (*id, report.takeovers.clone())).collect(),
             coverage: reports.coverage(&WORDING, |report| (report.age_ms, report.settled_view)),
+            incomplete: reports.incomplete(|report| (report.age_ms, report.settled_view)),
         }
+    }
+
+    /// Returns true if connections can be uncounted only at other sites with their own row table, which `matters` rejects.
+    pub fn is_complete_at(&self, matters: impl Fn(&str) -> bool) -> bool {
+        self.incomplete.iter().all(|site| site.as_deref().is_some_and(|site| !matters(site)))
     }
 
     /// When the members were asked for their connection counts.

@@ -63,7 +63,18 @@ struct Events {
 /// Creates an event that happens now, and is about this member.
 pub fn event(kind: EventKind, level: ChangeLevel, text: &str) -> Event {
     let (seen_by, subject, text) = (Vec::new(), Subject::default(), text.to_owned());
-    Event { at_ms: wall_ms(), kind, level, seen_by, subject, code: None, severity: None, text, summary: None }
+    Event {
+        at_ms: wall_ms(),
+        kind,
+        level,
+        seen_by,
+        subject,
+        code: None,
+        severity: None,
+        text,
+        summary: None,
+        unreachable_site: None,
+    }
 }
 
 impl History {
@@ -179,14 +190,24 @@ pub fn merged(members: impl IntoIterator<Item = (u32, Vec<Event>)>, limit: u32) 
         };
         let recent = list[recent..].iter().rposition(is_opposite).map_or(recent, |last| recent + last + 1);
         // Members measure the times in a summary separately, so its text may differ.
+        // They also word the cause of an unreachable site by what each knows at that moment.
+        let is_same_outage = |known: &Event| {
+            event.subject.site.is_some() && known.code == event.code && known.level == event.level
+        };
         let is_same = |known: &&mut Event| {
             (known.kind, &known.subject) == (event.kind, &event.subject)
-                && (known.text == event.text || known.summary.is_some() && event.summary.is_some())
+                && (known.text == event.text
+                    || known.summary.is_some() && event.summary.is_some()
+                    || is_same_outage(known))
                 && !known.seen_by.contains(&id)
                 && !is_about_own_host(&event)
         };
         match list[recent..].iter_mut().find(is_same) {
-            Some(known) => known.seen_by.insert(known.seen_by.partition_point(|other| *other < id), id),
+            Some(known) => {
+                known.seen_by.insert(known.seen_by.partition_point(|other| *other < id), id);
+                // For a member that reaches the site, the event has another cause.
+                known.unreachable_site.take_if(|_| event.unreachable_site.is_none());
+            }
             None => list.push(Event { seen_by: vec![id], ..event }),
         }
     }
@@ -196,7 +217,10 @@ pub fn merged(members: impl IntoIterator<Item = (u32, Vec<Event>)>, limit: u32) 
 /// Whether the event is a problem of its member's own host, such as of an interface.
 const fn is_about_own_host(event: &Event) -> bool {
     matches!(event.kind, EventKind::Problem)
-        && matches!(event.subject, Subject { member: None, service: None, backend: None, vip: None, .. })
+        && matches!(
+            event.subject,
+            Subject { member: None, service: None, backend: None, vip: None, site: None, .. }
+        )
 }
 
 fn last(mut events: Vec<Event>, count: usize) -> Vec<Event> {

@@ -3,7 +3,7 @@
 //! Several members have a connection's record, so only the first of its holders that can be asked reports it. That is
 //! the owner, or the backup if the owner is suspected, does not reply, or is too old to report.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 
 use phalanx_admin::Coverage;
@@ -37,7 +37,7 @@ pub struct Reports<T> {
     pub received: BTreeMap<MemberId, T>,
     /// The members that sent none.
     pub absent: BTreeMap<MemberId, Absence>,
-    /// True if all members that have the records of some row are absent.
+    /// True if all members that have the records of some row of this member's table are absent.
     pub has_hidden_rows: bool,
     /// The sites that have row tables of their own.
     pub other_sites: OtherSites,
@@ -50,6 +50,8 @@ pub struct OtherSites {
     pub of_members: BTreeMap<MemberId, String>,
     /// Those whose members are all lost. They may still serve their own clients.
     pub absent: Vec<String>,
+    /// Those at which all members that have the records of some row may be absent.
+    pub with_hidden_rows: BTreeSet<String>,
 }
 
 /// The words with which warnings describe one kind of report.
@@ -139,17 +141,41 @@ impl<T: Send + 'static> Reports<T> {
 }
 
 impl<T> Reports<T> {
+    /// Returns the sites whose connections may be uncounted. `None` stands for those of this member's row table.
+    pub(crate) fn incomplete(&self, scan_of: impl Fn(&T) -> (u64, Option<u64>)) -> BTreeSet<Option<String>> {
+        let mut sites: BTreeSet<_> =
+            self.unsettled(scan_of).into_iter().map(Option::<&String>::cloned).collect();
+        sites.extend(self.other_sites.with_hidden_rows.iter().cloned().map(Some));
+        if self.has_hidden_rows {
+            sites.insert(None);
+        }
+        sites
+    }
+
+    /// Returns the row tables whose members did not scan with the same settled view.
+    fn unsettled(&self, scan_of: impl Fn(&T) -> (u64, Option<u64>)) -> BTreeSet<Option<&String>> {
+        let mut unsettled = BTreeSet::new();
+        if self.received.is_empty() {
+            unsettled.insert(None);
+        }
+        let mut first_views = BTreeMap::new();
+        for (member, report) in &self.received {
+            let site = self.other_sites.of_members.get(member);
+            let (_, view) = scan_of(report);
+            if view.is_none() || view != *first_views.entry(site).or_insert(view) {
+                unsettled.insert(site);
+            }
+        }
+        unsettled
+    }
+
     /// Describes what the reports lack. `scan_of` returns the age of a report's scan and the view that it had settled on.
     pub(crate) fn coverage(&self, wording: &Wording, scan_of: impl Fn(&T) -> (u64, Option<u64>)) -> Coverage {
-        let (ages, views): (Vec<u64>, Vec<Option<u64>>) = self.received.values().map(scan_of).unzip();
-        let mut first_views = BTreeMap::new();
-        let mut is_settled = !views.is_empty();
-        for (member, view) in self.received.keys().zip(views) {
-            let first = *first_views.entry(self.other_sites.of_members.get(member)).or_insert(view);
-            is_settled &= view.is_some() && view == first;
-        }
+        let ages = self.received.values().map(|report| scan_of(report).0);
+        let is_settled = self.unsettled(&scan_of).is_empty();
+        let has_hidden_rows = self.has_hidden_rows || !self.other_sites.with_hidden_rows.is_empty();
         let Wording { subject, covered, hidden, moving } = wording;
-        let effect = if self.has_hidden_rows { hidden } else { covered };
+        let effect = if has_hidden_rows { hidden } else { covered };
         let warning = |(id, absence): (&MemberId, &Absence)| match absence {
             Absence::Unsupported(version) => {
                 format!(
@@ -170,8 +196,8 @@ impl<T> Reports<T> {
             warnings.push(format!("connections are moving between members, so {moving}"));
         }
         Coverage {
-            age_ms: ages.into_iter().max().unwrap_or_default(),
-            complete: is_settled && !self.has_hidden_rows,
+            age_ms: ages.max().unwrap_or_default(),
+            complete: is_settled && !has_hidden_rows,
             missing: self.absent.keys().map(|id| id.0).collect(),
             warnings,
         }

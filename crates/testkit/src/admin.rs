@@ -119,6 +119,7 @@ impl AdminSource for Fake {
 
     async fn events(self: Arc<Self>, _: EventQuery) -> Events {
         let event = Event {
+            unreachable_site: None,
             severity: None,
             at_ms: 1_766_192_728_000,
             kind: EventKind::Failover,
@@ -294,6 +295,7 @@ impl AdminSource for Fake {
                 answered_by: Some(1),
                 traffic: None,
                 usage: Some(usage()),
+                usage_complete: false,
                 backends: vec![BackendStatus {
                     member: None,
                     priority: None,
@@ -306,6 +308,7 @@ impl AdminSource for Fake {
                     spare: false,
                     health: BackendHealth::Unhealthy,
                     awaits_check: false,
+                    health_unknown: false,
                     reason: Some("status 503 instead of 200".into()),
                     down_since_ms: Some(1_700_000_000_000),
                     check_ms: Some(1.5),
@@ -376,6 +379,13 @@ impl AdminSource for Fake {
 
     fn stalled(&self) -> Vec<&'static str> {
         if self.ready { vec![] } else { vec!["the forwarder"] }
+    }
+
+    /// Knows only `web`, whose backend is unhealthy.
+    fn service_health(&self, name: &str, backends: BackendCondition) -> Option<ServiceHealth> {
+        let serving = self.ready && backends == BackendCondition::Ignored;
+        let reason = (!serving).then(|| "no backend is healthy".to_owned());
+        (name == "web" || !self.ready).then_some(ServiceHealth { serving, reason })
     }
 
     fn health(&self) -> Health {

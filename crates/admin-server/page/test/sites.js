@@ -42,6 +42,13 @@ export function start(program, directory) {
       socket = "${directory}/member${id}.sock"
       [log]
       level = "error"
+      [[service]]
+      name = "web-paris"
+      sites = ["paris"]
+      address = "192.0.2.1"
+      port = 80
+      method = "gue"
+      backend = [{ address = "10.0.1.12" }]
     `);
   }
   // A link-local address would appear a second later, and Chromium aborts its requests when an address changes.
@@ -86,7 +93,10 @@ export async function run({ browser, screenshot }) {
 
   setPort(1, "isolated", "off");
   await browser.until("#summary", /all links up/);
+  await browser.until("#services .backends .good", /^1 of 1 usable$/);
   setPort(3, "state", "0");
   await browser.until("#member-table", /Site paris unreachable, 0 of 1 alive lb3 .* paris lost/);
   await browser.until("#problems", /^(?!.*member_down).*no member of site paris/);
+  await browser.until("#services .backends .warn", /^0 of 1 usable, 1 unknown$/);
+  assert.equal(await browser.value("document.querySelectorAll('#services .good').length"), 0);
 }

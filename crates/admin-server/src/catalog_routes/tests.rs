@@ -87,6 +87,7 @@ async fn apply_passes_its_options_and_returns_the_result_with_its_tag() {
         dry_run: true,
         force: false,
         take_addresses: true,
+        site: None,
         author: "al ice".into(),
         if_match: Some(Tags::OneOf(vec!["c1".into(), "c0".into()])),
         if_none_match: None,

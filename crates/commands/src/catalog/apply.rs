@@ -23,6 +23,9 @@ pub struct Apply {
     /// Also remove the applied services that the file lacks. If the file has no services, this needs --force.
     #[arg(long)]
     prune: bool,
+    /// Refuse to add, change or remove any service whose `sites` is not just this one. --prune then leaves the others alone.
+    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    site: Option<String>,
     /// Refuse if the catalog has changed since `phalanx export --etag-file` wrote this entity tag.
     #[arg(long, value_name = "TAG", value_parser = entity_tag)]
     if_match: Option<String>,
@@ -34,7 +37,7 @@ pub struct Apply {
 }
 
 pub(crate) async fn apply(
-    Apply { file, prune, if_match, take_addresses, options }: &Apply,
+    Apply { file, prune, site, if_match, take_addresses, options }: &Apply,
 ) -> anyhow::Result<ExitCode> {
     let is_stdin = file == Path::new("-");
     let file = if is_stdin { Path::new(STDIN) } else { file };
@@ -69,6 +72,9 @@ pub(crate) async fn apply(
     };
     let request = Request::new(Method::POST, "/v1/services").flag("prune", *prune);
     let mut request = request.flag("take_addresses", *take_addresses).body(media_type, text);
+    if let Some(site) = site {
+        request = request.parameter("site", site);
+    }
     if let Some(tag) = if_match {
         request = request.header(header::IF_MATCH, tag);
     }

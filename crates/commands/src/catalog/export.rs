@@ -17,6 +17,9 @@ pub struct Export {
     /// The services to print: the applied ones (api), those of the daemon's configuration file or of Kubernetes, or all that are in force.
     #[arg(long, default_value = "api", value_parser = ["api", "file", "kubernetes", "all"])]
     source: String,
+    /// Print only the services whose `sites` is just this one.
+    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    site: Option<String>,
     /// Write the catalog's entity tag to this file, for `phalanx apply --if-match`.
     #[arg(long, value_name = "FILE")]
     etag_file: Option<PathBuf>,
@@ -24,12 +27,15 @@ pub struct Export {
     daemon: Daemon,
 }
 
-pub(crate) async fn export(Export { source, etag_file, daemon }: &Export) -> anyhow::Result<ExitCode> {
+pub(crate) async fn export(Export { source, site, etag_file, daemon }: &Export) -> anyhow::Result<ExitCode> {
     let client = daemon.connection.for_query()?;
     // The daemon writes the document, so that it keeps fields that this program is too old to know.
-    let request = Request::get("/v1/services/-/export")
+    let mut request = Request::get("/v1/services/-/export")
         .parameter("source", source)
         .header(header::ACCEPT, if daemon.json { "application/json" } else { "application/toml" });
+    if let Some(site) = site {
+        request = request.parameter("site", site);
+    }
     let response = client.fetch(request).await?;
     if let Some(file) = etag_file {
         let tag = response.headers().get(header::ETAG).context("the response has no entity tag")?;

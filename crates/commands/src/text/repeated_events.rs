@@ -1,4 +1,5 @@
 //! Leaves out the events that repeat another, so that a backend's failure has one line and its end another.
+//! So have a cut between sites and its heal.
 //!
 //! Members record both under the kinds `backend` and `problem`, because clients of the API select events by kind.
 //! `admin-server/page/events.js` has the same rule.
@@ -22,7 +23,15 @@ pub(super) fn without_repetitions(events: &[Event]) -> impl Iterator<Item = &Eve
         let later = events[at + 1..].iter().take_while(is_near).filter(is_related).take_while(is_same_change);
         earlier.chain(later).any(|other| detail(other) > Some(own))
     };
-    events.iter().enumerate().filter(move |(at, _)| !is_repeated(*at)).map(|(_, event)| event)
+    let is_explained = |event: &Event| {
+        event.unreachable_site.is_some()
+            && events.iter().any(|other| other.subject.site == event.unreachable_site)
+    };
+    events
+        .iter()
+        .enumerate()
+        .filter(move |(at, event)| !is_repeated(*at) && !is_explained(event))
+        .map(|(_, event)| event)
 }
 
 /// Ranks the events of a backend's health by how much they say. Returns `None` for all others.
@@ -56,6 +65,7 @@ mod tests {
                 subject: Subject::host([10, 0, 1, if "o.".contains(letter) { 22 } else { 21 }].into()),
                 code: is_problem.then(|| "backend_unhealthy".to_owned()),
                 severity: None,
+                unreachable_site: None,
                 text: letter.to_string(),
                 summary: (letter == 's').then(EventSummary::default),
             }

@@ -162,6 +162,8 @@ struct Forwarder<'a> {
 struct Admin<'a> {
     listen: String,
     allow_remote: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    health_listen: Option<String>,
     allowed_hosts: &'a [String],
     #[serde(skip_serializing_if = "Option::is_none")]
     allowed_vips: Option<Vec<String>>,
@@ -408,6 +410,7 @@ impl Config {
             admin: Admin {
                 listen: admin.listen.to_string(),
                 allow_remote: admin.allow_remote,
+                health_listen: admin.health_listen.as_ref().map(ToString::to_string),
                 allowed_hosts: &admin.allowed_hosts,
                 allowed_vips: admin
                     .allowed_vips

@@ -391,6 +391,11 @@ pub struct AdminConfig {
     ///
     /// Default: `false`.
     pub allow_remote: bool,
+    /// A further TCP listener for pollers such as a DNS server. It serves only `/healthz`, `/healthz/services/NAME` and
+    /// `/livez`, without TLS or tokens, so it may have any address.
+    ///
+    /// Value: `"ADDRESS:PORT"`. Default: none.
+    pub health_listen: Option<SocketAddr>,
     /// Names that requests on loopback and on the socket may have as their `Host`, besides IP addresses, `localhost`
     /// and the machine's host name. Any port matches; there are no wildcards.
     ///

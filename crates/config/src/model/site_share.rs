@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use phalanx_flow::Method;
 
-use crate::{AddressRole, Config, ServiceSpec};
+use crate::{AddressRole, Config, ServiceDefinition, ServiceSpec};
 
 impl Config {
     /// Returns the part of `services` that this member forwards.
@@ -17,7 +17,21 @@ impl Config {
     }
 }
 
+impl ServiceDefinition {
+    /// See [`ServiceSpec::has_only_site`].
+    pub fn has_only_site(&self, site: &str) -> bool {
+        let implied = self.site_sources.keys().chain(self.site_gateways.keys());
+        let mut sites = self.sites.iter().chain(implied).peekable();
+        sites.peek().is_some() && sites.all(|name| name == site)
+    }
+}
+
 impl ServiceSpec {
+    /// Returns true if the service names this site, and no other.
+    pub fn has_only_site(&self, site: &str) -> bool {
+        matches!(&self.sites[..], [only] if only == site)
+    }
+
     /// Returns true if the service has a source prefix or a gateway for each site.
     pub fn has_site_addresses(&self) -> bool {
         !self.site_sources.is_empty() || !self.site_gateways.is_empty()

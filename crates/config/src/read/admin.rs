@@ -28,6 +28,7 @@ pub(crate) fn admin(section: &mut Section<'_, '_>, file: &Path) -> AdminConfig {
             "port 0 selects an arbitrary free port, which is not reported: set a fixed port, such as 7980";
         section.warn(listen.line, "listen", message);
     }
+    let health_listen = health_listen(section, listen.value);
     let socket = section.take("socket", |value| {
         let path = values::string(value)?;
         let problem = if path.is_empty() || path.starts_with('/') && path.len() <= MAX_SOCKET_PATH {
@@ -47,7 +48,31 @@ pub(crate) fn admin(section: &mut Section<'_, '_>, file: &Path) -> AdminConfig {
     let allowed_vips = section.short_list("allowed_vips", parse_source);
     let allowed_vips = allowed_vips.map(|list| list.into_iter().map(|at| at.value).collect());
     let socket = socket.map_or_else(|| Some(ADMIN_SOCKET.into()), |at| at.value);
-    AdminConfig { listen: listen.value, allow_remote, allowed_hosts, allowed_vips, socket, tls }
+    AdminConfig {
+        listen: listen.value,
+        allow_remote,
+        health_listen,
+        allowed_hosts,
+        allowed_vips,
+        socket,
+        tls,
+    }
+}
+
+/// Reads `health_listen`, which needs another port than `listen`.
+fn health_listen(section: &mut Section<'_, '_>, listen: SocketAddr) -> Option<SocketAddr> {
+    let At { value, line } = section.take("health_listen", values::socket)?;
+    let shares_address =
+        value.ip() == listen.ip() || value.ip().is_unspecified() || listen.ip().is_unspecified();
+    if value.port() == 0 {
+        let message =
+            "port 0 selects an arbitrary free port, which no poller knows: set a fixed port, such as 7981";
+        section.fail(line, "health_listen", Kind::Value, message);
+    } else if shares_address && value.port() == listen.port() {
+        let message = format!("admin.listen has port {} too: choose another port", value.port());
+        section.fail(line, "health_listen", Kind::Conflict, message);
+    }
+    Some(value)
 }
 
 /// Reads `tls_cert`, `tls_key` and `token_file`. The admin API reads the files themselves.

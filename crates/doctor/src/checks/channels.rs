@@ -62,7 +62,7 @@ pub(crate) fn quic(facts: &Facts, findings: &mut Findings) -> anyhow::Result<()>
                 ),
                 &format!(
                     "check that it runs, and let UDP port {} (cluster.transfer_port) pass in both directions; QUIC also \
-                     stalls for a while after the path MTU has shrunk",
+                     needs a path MTU of 1228 bytes (with IPv6 1248), and stalls for a while after that has shrunk",
                     address.port()
                 ),
             ),
@@ -74,6 +74,14 @@ pub(crate) fn quic(facts: &Facts, findings: &mut Findings) -> anyhow::Result<()>
                 );
             }
         }
+    }
+    for problem in facts.problems(&[Code::SiteUnreachable]) {
+        let Some(site) = &problem.subject.site else { continue };
+        findings.fail(
+            problem.subject.clone(),
+            format!("site {site} is unreachable, so its backends were not tested from here"),
+            "restore the link to that site, or its members; `phalanx problems` has the likely cause",
+        );
     }
     Ok(())
 }

@@ -165,6 +165,8 @@ impl ControlDriver {
                     // The tables are rebuilt once when many backends fail together.
                     if self.backends.handle_changes(with_waiting(change, || inboxes.health.try_recv())) {
                         self.state.inputs.health.advance();
+                        // A backend that was replaced must be drained before it returns to use.
+                        self.watch_provisional_drains(Instant::now());
                     }
                     self.state.inputs.observations.advance();
                 }
@@ -331,6 +333,7 @@ impl ControlDriver {
         self.backends.handle_timeout(now);
         self.query_peers(now);
         self.watch_provisional_drains(now);
+        self.read_lost_members();
         self.update_reachability(now);
         self.advertising.watch_traffic(now, self.state.file(), &*self.forwarder);
         self.advertising.return_after_drain(now, self.state.desired(), &self.state.inputs.view);
@@ -405,6 +408,11 @@ impl ControlDriver {
         if lost != self.state.inputs.lost {
             self.next_hops.set_lost_members(lost.clone());
             self.state.inputs.lost = lost;
+        }
+        let lost_sites = self.log.lost_sites(&self.cluster);
+        if lost_sites != self.state.inputs.lost_sites {
+            self.state.inputs.lost_sites = lost_sites;
+            self.state.inputs.health.advance();
         }
     }
 

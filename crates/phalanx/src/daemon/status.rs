@@ -8,9 +8,9 @@ use std::time::{Instant, SystemTime};
 
 use phalanx_admin::metrics::Sample;
 use phalanx_admin::{
-    Action, AdminSource, Changes, ClusterProblems, ConnectionQuery, Connections, Done, EventQuery, Events,
-    Explain, FlowQuery, Freshness, Health, Members, Overview, Refusal, Reload, ReloadTrigger, Services,
-    TopClients, TopQuery,
+    Action, AdminSource, BackendCondition, Changes, ClusterProblems, ConnectionQuery, Connections, Done,
+    EventQuery, Events, Explain, FlowQuery, Freshness, Health, Members, Overview, Refusal, Reload,
+    ReloadTrigger, ServiceHealth, Services, TopClients, TopQuery,
 };
 use phalanx_config::Config;
 use phalanx_services::CatalogHandle;
@@ -19,6 +19,7 @@ use tokio::sync::oneshot;
 
 use super::forwarder::Choice;
 use super::operator_request::{Request, liveness_name};
+use super::policy::service_health::SiteState;
 use super::policy::site_results;
 use super::reloader::Reloader;
 use super::site_requests::Description;
@@ -88,7 +89,7 @@ impl Queries {
         Self {
             connections: Arc::new(connections::ConnectionList::start(Arc::clone(&member))),
             problems: Arc::new(problems::ProblemList::new(Arc::clone(&member), Arc::clone(&sites))),
-            incidents: Arc::new(Incidents::new(Arc::clone(&counter))),
+            incidents: Arc::new(Incidents::new(Arc::clone(&counter), Arc::clone(&sites))),
             doctor: Arc::new(doctor::Doctor::new(Arc::clone(&member), file)),
             rebalancer: Arc::new(rebalance::Rebalancer { member }),
             counter,
@@ -106,6 +107,8 @@ pub(super) struct Source {
     reloader: Arc<Reloader>,
     catalog: CatalogHandle,
     cluster: String,
+    /// `member.site`.
+    site: String,
     forwarder: Choice,
     started: SystemTime,
     other_sites: shared_query::SharedQuery<Description>,
@@ -125,6 +128,7 @@ impl Source {
             reloader,
             catalog,
             cluster: file.cluster.name.clone(),
+            site: file.member.site.clone(),
             forwarder,
             started: SystemTime::now(),
             other_sites: shared_query::SharedQuery::default(),
@@ -160,12 +164,17 @@ impl AdminSource for Source {
             tokio::join!(self.queries.counter.totals(freshness), self.describe_other_sites(freshness));
         run_blocking(move || {
             let mut services = self.show_services(totals.as_deref(), &others);
-            if let Some(totals) = totals {
-                phalanx_status::overview::add_usage(&mut services, &totals, Instant::now());
+            if let Some(totals) = &totals {
+                phalanx_status::overview::add_usage(&mut services, totals, Instant::now());
             }
             let status = self.member.shared.status.load();
             for (shown, service) in services.services.iter_mut().zip(status.all_sites.services.iter()) {
-                site_results::hide_unknown_usage(shown, service, &status.absent_sites_of(service));
+                let absent = status.absent_sites_of(service);
+                site_results::hide_unknown_usage(shown, service, &absent);
+                shown.usage_complete = absent.is_empty()
+                    && totals
+                        .as_ref()
+                        .is_some_and(|totals| totals.is_complete_at(|site| service.is_at(site)));
             }
             services
         })
@@ -229,6 +238,18 @@ impl AdminSource for Source {
                 .chain(self.member.shared.advertiser.current().note())
                 .collect(),
         }
+    }
+
+    fn service_health(&self, name: &str, backends: BackendCondition) -> Option<ServiceHealth> {
+        let status = self.member.shared.status.load();
+        let state = SiteState {
+            site: &self.site,
+            is_ready: self.member.shared.readiness.current().obstacles.is_empty(),
+            is_drained: status.overrides.is_site_drained(Instant::now(), &self.site),
+            services: &status.all_sites.services,
+            health: &status.health,
+        };
+        state.service_health(name, backends)
     }
 
     fn stalled(&self) -> Vec<&'static str> {

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use phalanx_admin::metrics;
 use phalanx_admin::{
-    Action, AdminSource, CatalogSource, Changes, ClusterProblems, ConnectionQuery, Connections, DoctorReport,
-    Done, Edit, EditRefusal, EditRequest, EditResult, EventQuery, Events, Explain, FlowQuery, Freshness,
-    Health, History, Members, Overview, Refusal, Reload, Sample, ServiceSource, Services, Tagged, TopClients,
-    TopQuery,
+    Action, AdminSource, BackendCondition, CatalogSource, Changes, ClusterProblems, ConnectionQuery,
+    Connections, DoctorReport, Done, Edit, EditRefusal, EditRequest, EditResult, EventQuery, Events, Explain,
+    FlowQuery, Freshness, Health, History, Members, Overview, Refusal, Reload, Sample, ServiceHealth,
+    ServiceSource, Services, Tagged, TopClients, TopQuery,
 };
 use phalanx_admin_server::exposition::{self, Format};
 use phalanx_admin_server::{AccessLevel, Tokens, local_names_only, router};
@@ -261,6 +261,10 @@ impl AdminSource for Stub {
 
     fn stalled(&self) -> Vec<&'static str> {
         Vec::new()
+    }
+
+    fn service_health(&self, name: &str, _: BackendCondition) -> Option<ServiceHealth> {
+        (name == "web").then(|| released(json!({"serving": self.ready, "reason": null})))
     }
 
     fn health(&self) -> Health {

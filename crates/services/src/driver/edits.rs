@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use phalanx_admin::{
-    ChangeKind, Edit, EditRefusal, EditRequest, EditResult, Refusal, Tagged, rough_duration,
+    ChangeKind, Edit, EditRefusal, EditRequest, EditResult, Refusal, Tagged, Usage, rough_duration,
 };
 use phalanx_catalog::{Catalog, Coordinator, Denied, Host as _, Turn, WrongClock};
 use phalanx_config::{ServiceSpec, System, Validator, counted, first, unsupported_setting};
@@ -21,10 +21,16 @@ use super::{AddressFindings, Daemon};
 use crate::configured::Configured;
 use crate::edit::{Edited, Editor, Risk};
 use crate::handle::EditReply;
-use crate::lag::Confirmation;
+use crate::lag::{Confirmation, Expected};
 use crate::protocol::{CatalogRequest, Progress};
 use crate::surprises::{Surprises, Surroundings};
 use crate::{allowed_vips, difference, lag};
+
+/// See the fields of [`Edited`].
+struct Written {
+    stated: BTreeSet<String>,
+    affected_sites: Option<BTreeSet<String>>,
+}
 
 impl<D: Daemon> Replica<D> {
     pub(super) async fn edit(
@@ -38,6 +44,8 @@ impl<D: Daemon> Replica<D> {
         }
         // The probe precedes the turn, so that other members' edits do not wait for it.
         let addresses = self.check_addresses(&request).await;
+        // A member that stays silent may have left the view by the end of the turn.
+        let asked = self.view();
         let turn = match request.dry_run {
             true => coordinator.refresh(self).await,
             false => coordinator.take_turn(self, self.state.local.0).await,
@@ -49,11 +57,16 @@ impl<D: Daemon> Replica<D> {
         let result = self.edit_in_turn(coordinator, &turn, &request, addresses, &reply).await;
         self.set_ticket(None);
         match result {
-            Ok((mut result, stated)) if !request.dry_run => {
+            Ok((mut result, Written { stated, affected_sites })) if !request.dry_run => {
+                let unaffected = asked.remote().filter(|member| {
+                    affected_sites.as_ref().is_some_and(|sites| !sites.contains(&member.metadata.site))
+                });
+                let unaffected = unaffected.map(|member| (member.id, member.metadata.site.clone())).collect();
+                let expected = Expected { stated, unaffected };
                 // The driver goes on meanwhile, because a peer may be waiting for it in the same way.
                 let confirmations = self.confirmations();
                 tokio::spawn(async move {
-                    lag::report(&mut result.value, &stated, &turn.silent, confirmations.await);
+                    lag::report(&mut result.value, &expected, &turn.silent, confirmations.await);
                     let _ = reply.send(Ok(result));
                 });
             }
@@ -61,7 +74,6 @@ impl<D: Daemon> Replica<D> {
         }
     }
 
-    /// Returns the result, and the identities of the services that the edit wants in force.
     async fn edit_in_turn(
         &mut self,
         coordinator: &Coordinator,
@@ -69,9 +81,9 @@ impl<D: Daemon> Replica<D> {
         request: &EditRequest,
         addresses: AddressFindings,
         reply: &EditReply,
-    ) -> Result<(Tagged<EditResult>, BTreeSet<String>), EditRefusal> {
+    ) -> Result<(Tagged<EditResult>, Written), EditRefusal> {
         let view = self.view();
-        let Edited { mut applied, version, target, stated, at_risk, mut warnings } =
+        let Edited { mut applied, version, target, stated, at_risk, affected_sites, restated, mut warnings } =
             block_in_place(|| self.validate(&view, turn, request))?;
         let changes = block_in_place(|| difference::between(&self.state.applied.catalog, &applied.catalog));
 
@@ -89,7 +101,14 @@ impl<D: Daemon> Replica<D> {
             |service: &&ServiceSpec| changes.iter().any(|(change, _)| change.service == service.name);
         let notes =
             applied.services.iter().filter(is_changed).filter_map(ServiceSpec::describe_source_capacity);
-        let notes = first(addresses.note.into_iter().chain(notes));
+        let mut notes = first(addresses.note.into_iter().chain(notes));
+        if !restated.is_empty() && (!turn.silent.is_empty() || self.daemon.has_lost_member()) {
+            notes.push(format!(
+                "a member is lost or silent, so these unchanged services are written again, which replaces any change that it \
+                 has accepted meanwhile: {}",
+                first::<String>(restated.into_iter()).join(", ")
+            ));
+        }
         let sites = self.state.sites.iter().map(String::as_str).collect();
         let changed = applied.services.iter().filter(is_changed);
         let of_sites = changed.flat_map(|service| file.site_rules().warnings(service, Some(&sites)));
@@ -153,7 +172,7 @@ impl<D: Daemon> Replica<D> {
             ..EditResult::default()
         };
         warnings.into_iter().for_each(|warning| value.warn(warning));
-        Ok((Tagged { value, etag }, stated))
+        Ok((Tagged { value, etag }, Written { stated, affected_sites }))
     }
 
     fn surprises(&self, edited: &[ServiceSpec]) -> Surprises {
@@ -172,7 +191,7 @@ impl<D: Daemon> Replica<D> {
         }
         let configured = self.daemon.configured();
         let services =
-            block_in_place(|| self.editor(&configured, Validator::default(), false).wanted_services(request));
+            block_in_place(|| self.editor(&configured, Validator::default()).wanted_services(request));
         if !allowed_vips::violations(&self.daemon.file().admin, &self.state.applied.services, &services)
             .is_empty()
         {
@@ -199,15 +218,14 @@ impl<D: Daemon> Replica<D> {
         let has_absent_member = state.has_met_none()
             || !turn.silent.is_empty()
             || state.met.iter().any(|id| view.get(*id).is_none());
-        self.editor(&configured, validator, has_absent_member).edit(request)
+        let answering =
+            view.members.iter().filter(|member| turn.silent.iter().all(|(id, _)| *id != member.id.0));
+        let sites = answering.map(|member| &member.metadata.site).chain([&configured.site]);
+        let reachable_sites = sites.cloned().collect();
+        Editor { has_absent_member, reachable_sites, ..self.editor(&configured, validator) }.edit(request)
     }
 
-    fn editor<'a>(
-        &'a self,
-        configured: &'a Configured,
-        validator: Validator<'a>,
-        has_absent_member: bool,
-    ) -> Editor<'a> {
+    fn editor<'a>(&'a self, configured: &'a Configured, validator: Validator<'a>) -> Editor<'a> {
         let state = &self.state;
         Editor {
             applied: &state.applied,
@@ -218,7 +236,8 @@ impl<D: Daemon> Replica<D> {
             member: state.local.0,
             wall_ms: wall_ms(),
             stamp: state.stamp,
-            has_absent_member,
+            has_absent_member: false,
+            reachable_sites: BTreeSet::new(),
             local_sites: if self.daemon.file().has_local_sites() {
                 state.sites.iter().cloned().collect()
             } else {
@@ -345,17 +364,30 @@ async fn connections_at_risk(daemon: &Arc<impl Daemon>, at_risk: &[(ServiceSpec,
         return Vec::new();
     }
     let keys = at_risk.iter().map(|(service, _)| service.key()).collect();
-    let Some(counts) = Arc::clone(daemon).connections(keys).await else {
+    let Some(usages) = Arc::clone(daemon).usage(keys).await else {
         let unknown = "the connections that this change would affect cannot be counted while members change or do not \
                        respond: try again";
         return vec![unknown.to_owned()];
     };
-    let in_use = at_risk.iter().zip(counts).filter(|(_, count)| *count > 0);
-    in_use.map(|((ServiceSpec { name, .. }, risk), count)| {
-        let connections = counted(count as usize, "open connection", "open connections");
+    // Refused SYNs stay half-open, and must not keep a broken service from being replaced.
+    let open = |usage: &Usage| usage.active + usage.finishing;
+    let has_recent_clients = |usage: &Usage| match usage.handshakes {
+        Some(handshakes) => handshakes.completed > 0,
+        None => usage.rates.packets_per_second > 0.0,
+    };
+    let in_use = at_risk.iter().zip(usages).filter(|((_, risk), usage)| {
+        open(usage) > 0 || *risk == Risk::RemovedByOtherSite && has_recent_clients(usage)
+    });
+    in_use.map(|((ServiceSpec { name, sites, .. }, risk), usage)| {
+        let connections = counted(open(&usage) as usize, "open connection", "open connections");
         match risk {
             Risk::Removed => format!(
                 "service {name} has {connections}, which its removal would break: wait for them to end"
+            ),
+            Risk::RemovedByOtherSite => format!(
+                "this would remove service {name} of site {}, which has had clients in the last minute: give each site's \
+                 services names of their own, and prune with --site",
+                sites.join(", ")
             ),
             Risk::Narrowed => format!(
                 "service {name} has {connections}, and those on the ports that it loses would break: wait for them to end"

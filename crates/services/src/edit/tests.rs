@@ -5,6 +5,8 @@ use phalanx_testkit::config::small;
 use super::*;
 use crate::difference;
 
+mod sites;
+
 const MAIL: &str = r#"[[service]]
 name = "mail"
 address = "192.0.2.2"
@@ -25,6 +27,11 @@ impl Member {
     }
 
     fn try_request(&self, request: &EditRequest) -> Result<Edited, EditRefusal> {
+        self.try_during_cut(request, None)
+    }
+
+    /// With `reachable`, a member is absent, and only that site answers.
+    fn try_during_cut(&self, request: &EditRequest, reachable: Option<&str>) -> Result<Edited, EditRefusal> {
         let file = small("").services;
         Editor {
             applied: &self.0,
@@ -38,7 +45,8 @@ impl Member {
             member: 1,
             wall_ms: 1,
             stamp: Stamp::default(),
-            has_absent_member: false,
+            has_absent_member: reachable.is_some(),
+            reachable_sites: reachable.into_iter().map(str::to_owned).collect(),
             local_sites: Vec::new(),
         }
         .edit(request)
@@ -77,6 +85,7 @@ fn request(edit: Edit) -> EditRequest {
         dry_run: false,
         force: false,
         take_addresses: false,
+        site: None,
         author: "alice".to_owned(),
         if_match: None,
         if_none_match: None,

@@ -1,5 +1,8 @@
 //! Operating a cluster with `owner_site = "local"`. `fault_table` has the faults of the WAN.
 
+mod changes;
+mod displays;
+mod dns;
 pub(crate) mod network;
 
 use std::net::TcpStream;

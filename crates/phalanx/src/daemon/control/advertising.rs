@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_advertise::{
-    Advertisements, Advertiser, BetterServed, BgpSpeaker, Hooks, L2Announcer, Routes, Trackers,
-    without_local_backends,
+    Advertisements, Advertiser, AnycastHealth, BetterServed, BgpSpeaker, Hooks, L2Announcer, Routes,
+    Trackers, without_local_backends,
 };
-use phalanx_config::{Config, EffectiveServices, OwnerSite};
+use phalanx_config::{Config, OwnerSite};
 use phalanx_control::self_demotion::SelfDemotion;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Forwarder;
 use phalanx_health::HealthTable;
 use phalanx_membership::{ClusterView, Digest, KeyRing, View};
+use phalanx_services::Effective;
 use phalanx_status::{Code, Problems, Reporter, Severity, condition};
 
 use super::withdrawal::Withdrawal;
@@ -118,7 +119,7 @@ impl Advertising {
     pub(super) fn compare_backends(
         &self,
         file: &Config,
-        services: &EffectiveServices,
+        effective: &Effective,
         health: &HealthTable,
         view: &ClusterView,
         demotion: &SelfDemotion,
@@ -126,6 +127,7 @@ impl Advertising {
         let mut vips = if file.cluster.owner_site != OwnerSite::Any {
             let members: Vec<_> =
                 view.members.iter().map(|member| (member.id, member.metadata.site.as_str())).collect();
+            let services = &effective.of_all_sites().services;
             without_local_backends(&file.member.site, services, &members, |service, backend| {
                 health.is_unhealthy(service.key(), service.backend_id(backend))
             })
@@ -137,6 +139,14 @@ impl Advertising {
             let why =
                 format!("this member reaches no {lost} of one of its services, but another member does");
             vips.entry(vip).or_insert(BetterServed { why, ..BetterServed::default() }).peers.insert(peer);
+        }
+        if file.has_local_sites() {
+            let anycast = AnycastHealth::new(&effective.services, health);
+            let remote = view.remote().map(|member| member.id).collect();
+            for (vip, better) in anycast.better_served(&remote) {
+                vips.entry(vip).or_insert(better);
+            }
+            self.advertiser.set_with_healthy_backends(anycast.served);
         }
         self.advertiser.set_better_served(vips);
     }

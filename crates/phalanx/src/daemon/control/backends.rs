@@ -10,7 +10,7 @@ use phalanx_control::peer_replies::Replies;
 use phalanx_control::reset_agreement::ServiceBackend;
 use phalanx_control::{Control, Service};
 use phalanx_flow::BackendId;
-use phalanx_forwarder::{BackendKey, ServiceKey, ServiceSettings};
+use phalanx_forwarder::{BackendKey, ServiceKey, ServiceSettings, Totals};
 use phalanx_health::{
     BackendCheck, CheckResults, Health, HealthChange, HealthDriver, HealthError, HealthTable, prefers_site,
 };
@@ -20,7 +20,7 @@ use phalanx_status::{Problems, Reporter};
 use super::peer_results::PeerResults;
 use super::resets::Resets;
 use crate::daemon::policy::pins::unpinned;
-use crate::daemon::policy::provisional_drains::ProvisionalDrains;
+use crate::daemon::policy::provisional_drains::{Failovers, ProvisionalDrains};
 use crate::daemon::policy::status_problems::shared_hosts;
 use crate::daemon::reconcile::Selection;
 
@@ -171,6 +171,17 @@ impl Backends {
     /// See [`Resets::poll_drains`].
     pub(super) fn poll_drains(&mut self, is_member_missing: bool) -> Vec<OverrideRequest> {
         self.resets.poll_drains(is_member_missing, || self.checks.statuses())
+    }
+
+    /// See [`ProvisionalDrains::poll_failovers`].
+    pub(super) fn poll_failovers(
+        &mut self,
+        now: Instant,
+        overrides: &Overrides,
+        traffic: impl FnOnce() -> Totals,
+    ) -> Failovers {
+        let checks = |service, backend| self.checks.own_result(service, backend).as_ref().map(Into::into);
+        self.provisional_drains.poll_failovers(now, overrides, checks, traffic)
     }
 
     /// Takes a peer's check results for the backends that have none here yet.

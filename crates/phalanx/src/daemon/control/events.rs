@@ -1,7 +1,7 @@
 //! Reports the events of the membership and the control core to the operator, and remembers what messages need.
 
-use std::collections::BTreeMap;
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -78,6 +78,8 @@ pub(crate) struct EventLog {
     in_view: Vec<IpAddr>,
     /// The addresses of all members seen, including those that are gone.
     addresses: HashMap<MemberId, IpAddr>,
+    /// The sites of all members seen that have one.
+    sites: HashMap<MemberId, String>,
     /// The site of each live or lost member that does not share this member's row table.
     remote_sites: BTreeMap<MemberId, String>,
     /// When each peer's refusal of records was last logged.
@@ -102,6 +104,8 @@ impl EventLog {
 
     pub(super) fn set_view(&mut self, view: &ClusterView) {
         names::learn(&view.members);
+        let at_sites = view.members.iter().filter(|member| !member.metadata.site.is_empty());
+        self.sites.extend(at_sites.map(|member| (member.id, member.metadata.site.clone())));
         self.remote_sites.retain(|id, _| view.get(*id).is_none());
         self.remote_sites.extend(view.remote().map(|member| (member.id, member.metadata.site.clone())));
         self.in_view = view
@@ -124,6 +128,15 @@ impl EventLog {
     /// Iterates over the members that are confirmed dead, each with its address and the time of its failure.
     pub(super) fn lost(&self) -> impl Iterator<Item = (MemberId, Option<IpAddr>, Instant)> {
         self.lost.iter()
+    }
+
+    /// Returns the sites that have a lost member, and none in `view`.
+    pub(super) fn lost_sites(&self, view: &ClusterView) -> BTreeSet<String> {
+        let sites = self.lost().filter_map(|(id, ..)| self.sites.get(&id));
+        sites
+            .filter(|site| view.members.iter().all(|member| member.metadata.site != **site))
+            .cloned()
+            .collect()
     }
 
     /// Counts a refused reload of the file, which the caller has logged.
@@ -219,11 +232,9 @@ impl EventLog {
             }
             DownReason::Restarted => {
                 tracing::warn!(member = %id, name = Self::name_field(id), address, ?reason, "member restarted");
-                self.add_about(
-                    id,
-                    Warn,
-                    &format!("{name} restarted; its connections failed over to its backups"),
-                );
+                let is_remote = self.remote_sites.contains_key(&id);
+                let effect = if is_remote { "" } else { "; its connections failed over to its backups" };
+                self.add_about(id, Warn, &format!("{name} restarted{effect}"));
             }
             DownReason::Confirmed => {
                 self.lost.insert(
@@ -251,13 +262,8 @@ impl EventLog {
         });
         let down = |id: MemberId| {
             let name = self.name_of(id);
-            // A reachable site reports the same failure, and equal sentences are listed once.
-            let is_all_lost = |site: &&String| {
-                self.remote_sites
-                    .iter()
-                    .all(|(member, its)| its != *site || self.lost().any(|(lost, ..)| lost == *member))
-            };
-            let detail = match self.remote_sites.get(&id).filter(is_all_lost) {
+            // Another site cannot tell a failure from a cut. All sites use one sentence, so that it is listed once.
+            let detail = match self.sites.get(&id).filter(|_| !self.remote_sites.is_empty()) {
                 Some(site) => format!(
                     "{name} at site {site} is down or unreachable; check its host, its daemon and the WAN"
                 ),

@@ -61,6 +61,7 @@ pub(in crate::daemon) enum Finished {
     Overrides(Replies<OverridesReply>),
     Votes(Replies<Vec<Vote>>),
     DrainVotes(Replies<Vec<Vote>>),
+    FailoverVotes(Replies<Vec<Vote>>),
     Serves(Replies<Serves>),
     Gateways(Replies<Vec<IpAddr>>),
     CheckResults(Replies<Vec<(ServiceBackend, bool)>>),

@@ -90,7 +90,7 @@ impl Monitors {
             let detail = format!(
                 "gossip reaches member {peer}, but QUIC to {address} does not, so connections have no backup there; let UDP \
                  port {} (cluster.transfer_port) pass every firewall between the two members, in both directions; an \
-                 overloaded host or a path MTU that has just shrunk has the same effect",
+                 overloaded host, or a path MTU that is below 1228 bytes or has just shrunk, has the same effect",
                 address.port(),
                 peer = named(peer)
             );

@@ -1,66 +1,69 @@
-//! Keeps the automatic drains of one side of a partition from binding the other side.
+//! Keeps the automatic drains of one side of a partition from binding the other side, and a replaced backend from
+//! returning as a second writer.
 //!
 //! ```text
 //!   members are missing ─► provisional ── a substitute gets a connection ──► firm
 //!                               │                                             │
-//!                     a witness receives it                         a witness receives it
+//!                   a witness receives it, or                  a witness, or a member that has
+//!                 only a cut had failed the checks            used the backend since, receives it
 //!                               ▼                                             ▼
 //!                            cleared                               stays, and is disputed
 //! ```
-//! A *witness* is a member for which the backend has been healthy ever since it lost contact with the drain's author. An
-//! ejection expires, and so never becomes firm.
+//! A *witness* is a member for which the backend has passed its checks ever since it lost contact with the drain's author.
+//! An ejection expires, and so never becomes firm.
+//!
+//! A substitute's connection also counts before the members have agreed on a drain, and after a drain was cleared while the
+//! backend is not back in use. If a peer still finds the backend healthy, the member disputes the failover instead.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use phalanx_config::{BackendSpec, ServiceSpec, Spares};
-use phalanx_control::overrides::{Cause, Override, OverrideRequest, OverrideValue, Overrides, Subject};
-use phalanx_flow::MemberId;
-use phalanx_forwarder::{Route, Totals};
+use phalanx_config::{BackendSpec, ServiceSpec};
+use phalanx_control::overrides::{
+    Cause, Override, OverrideRequest, OverrideValue, Overrides, Subject, Version,
+};
+use phalanx_control::peer_replies::{NoReply, Replies};
+use phalanx_control::reset_agreement::{ServiceBackend, Vote};
+use phalanx_flow::{BackendId, MemberId};
+use phalanx_forwarder::{Route, ServiceKey, Totals};
 use phalanx_health::{Health, HealthTable};
 
-/// A returned member's overrides have arrived within this time: it covers a failed exchange and the next periodic one.
-const RETURN_TIME: Duration = Duration::from_secs(10);
+use self::contacts::Contacts;
+use self::watched_backend::{Outcome, WatchedBackend, is_usable};
+use super::manual_recovery::CheckHistory;
+
+mod contacts;
+mod watched_backend;
 
 /// While this member is paused for so long, a backend can fail and return unnoticed.
 const MAX_PAUSE: Duration = Duration::from_secs(5);
 
+/// The interval between queries for the peers' votes. Clients use a spare meanwhile, which makes a provisional drain firm.
+const QUERY_EVERY: Duration = Duration::from_millis(500);
+
 /// What this member has seen of its peers, and of the backends that members may drain by themselves.
 #[derive(Default)]
 pub(in crate::daemon) struct ProvisionalDrains {
-    backends: BTreeMap<Subject, Backend>,
-    /// The backends of services that only other sites have, of which this member can be a witness.
-    foreign: BTreeMap<Subject, Backend>,
-    /// The peers that this member has been in contact with, each with its current absence.
-    peers: BTreeMap<MemberId, Option<Absence>>,
+    backends: BTreeMap<ServiceBackend, WatchedBackend>,
+    /// The backends of services that only other sites have, whose servers this member checks for its own services.
+    foreign: BTreeMap<ServiceBackend, WatchedBackend>,
+    contacts: Contacts,
     sampled_at: Option<Instant>,
-    disputed: BTreeSet<Subject>,
+    /// Each dispute has the operator's override that was the latest when it began.
+    disputes: BTreeMap<ServiceBackend, (Dispute, Option<Version>)>,
+    /// The backends of the query that awaits its votes.
+    query: Option<Vec<ServiceBackend>>,
+    queried_at: Option<Instant>,
 }
 
-#[derive(Default)]
-struct Backend {
-    healthy_since: Option<Instant>,
-    /// Another regular backend was usable when this one last was, so the service has no single writer.
-    is_in_pool: bool,
-    /// `None` while the backend is usable.
-    substitutes: Option<Substitutes>,
-    /// This member has made its drain firm.
-    has_failed_over: bool,
-    /// This member does not check it, and only knows that its site has kept running.
-    is_unchecked: bool,
-    /// It has been usable or drained since this member started.
-    has_history: bool,
-    /// It is unhealthy, and its service's only regular backend.
-    is_failed_primary: bool,
-}
-
-/// The backends that take a failed one's place, each with its count of connections before it did.
-type Substitutes = Vec<(Route, u64)>;
-
-#[derive(Clone, Copy)]
-struct Absence {
-    since: Instant,
-    last: Instant,
+/// Why two servers may have taken writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::daemon) enum Dispute {
+    /// The other side of a partition has failed over from a backend that worked for this member.
+    OtherSideFailedOver,
+    /// This member has used a substitute, while the backend worked for a peer.
+    PeerKeptBackend,
 }
 
 /// What follows from a peer's overrides.
@@ -72,35 +75,32 @@ pub(in crate::daemon) struct Review {
     pub(in crate::daemon) needs_witness: bool,
 }
 
+/// What follows from the connections that this member has given to substitutes.
+#[derive(Debug, Default)]
+pub(in crate::daemon) struct Failovers {
+    /// The firm drains to set.
+    pub(in crate::daemon) drains: Vec<OverrideRequest>,
+    /// The primaries that had failed before this member started, and that a spare has now replaced.
+    pub(in crate::daemon) replaced: Vec<ServiceBackend>,
+}
+
 impl ProvisionalDrains {
-    /// Notes the peers that respond, and drops those that are not `known` any more. Call it several times per second.
+    /// Notes the peers that respond, each with its site, and drops those that are not `known` any more. Call it several
+    /// times per second.
     pub(in crate::daemon) fn handle_peers(
         &mut self,
         now: Instant,
-        responsive: &BTreeSet<MemberId>,
+        own_site: &str,
+        responsive: &BTreeMap<MemberId, &str>,
         known: &BTreeSet<MemberId>,
     ) {
         if self.sampled_at.replace(now).is_some_and(|at| now >= at + MAX_PAUSE) {
-            for since in self
-                .backends
-                .values_mut()
-                .chain(self.foreign.values_mut())
-                .filter_map(|backend| backend.healthy_since.as_mut())
-            {
+            let backends = self.backends.values_mut().chain(self.foreign.values_mut());
+            for since in backends.filter_map(|backend| backend.healthy_since.as_mut()) {
                 *since = now;
             }
         }
-        for id in responsive {
-            self.peers.entry(*id).or_default().take_if(|absence| now >= absence.last + RETURN_TIME);
-        }
-        for (id, absence) in self.peers.iter_mut().filter(|(id, _)| !responsive.contains(id)) {
-            let absence = absence.get_or_insert(Absence { since: now, last: now });
-            if known.contains(id) {
-                absence.last = now;
-            }
-        }
-        // A failed member leaves the view a moment before it is listed as lost.
-        self.peers.retain(|_, absence| absence.is_none_or(|absence| now < absence.last + RETURN_TIME));
+        self.contacts.update(now, own_site, responsive, known);
     }
 
     /// Notes the backends' health, before it takes effect. `traffic` reads this member's counters.
@@ -111,54 +111,30 @@ impl ProvisionalDrains {
         health: &HealthTable,
         traffic: impl FnOnce() -> Totals,
     ) {
-        let traffic = std::cell::LazyCell::new(traffic);
+        let traffic = LazyCell::new(traffic);
         let mut earlier = std::mem::take(&mut self.backends);
         for service in services.iter().filter(|one| one.has_manual_recovery() || one.eject_for.is_some()) {
-            let is_usable = |one: &BackendSpec| {
-                one.effective_weight() > 0 && health.is_usable(service.key(), service.backend_id(one))
-            };
-            let is_pool = service.backends.iter().filter(|one| !one.spare && is_usable(one)).count() > 1;
-            let is_manual = service.has_manual_recovery();
-            let has_one_primary = service.backends.iter().filter(|one| !one.spare).count() == 1;
+            let regular = service.backends.iter().filter(|one| !one.spare);
+            let is_pool = regular.filter(|one| is_usable(service, one, health)).count() > 1;
             for (index, spec) in service.backends.iter().enumerate() {
-                let subject = Subject::Backend(service.key(), spec.key());
-                let mut backend = earlier.remove(&subject).unwrap_or_default();
-                let is_healthy = health.get(service.key(), service.backend_id(spec)) == Some(Health::Healthy);
-                backend.healthy_since = is_healthy.then(|| backend.healthy_since.unwrap_or(now));
-                backend.has_history |= is_usable(spec) || spec.drain;
-                backend.is_failed_primary = is_manual
-                    && has_one_primary
-                    && !spec.spare
-                    && health.is_unhealthy(service.key(), service.backend_id(spec));
-                if is_usable(spec) {
-                    backend.is_in_pool = is_pool;
-                    backend.substitutes = None;
-                    backend.has_failed_over = false;
-                } else if is_manual {
-                    let known = backend.substitutes.take().unwrap_or_default();
-                    let count = |route| {
-                        let before = known.iter().find(|(known, _)| *known == route).copied();
-                        before.unwrap_or_else(|| (route, connections(&traffic, &route)))
-                    };
-                    backend.substitutes =
-                        Some(substitutes(service, index, backend.is_in_pool).map(count).collect());
-                }
-                self.backends.insert(subject, backend);
+                let key = (service.key(), spec.key());
+                let mut backend = earlier.remove(&key).unwrap_or_default();
+                backend.handle_health(now, (service, index), is_pool, health, || &*traffic);
+                self.backends.insert(key, backend);
             }
         }
     }
 
-    /// Notes the backends of the `foreign` services. Their own sites cannot tell a cut from a failure at this `site`, and this
-    /// member does not run their checks. It goes by those of its `own` services, or else by the site having kept running.
+    /// Notes the backends of the `foreign` services. This member does not run their checks, so it is a witness only for the
+    /// servers that its `own` services check too.
     pub(in crate::daemon) fn handle_foreign<'a>(
         &mut self,
         now: Instant,
-        site: &str,
         foreign: impl Iterator<Item = &'a ServiceSpec>,
         own: &[ServiceSpec],
         health: &HealthTable,
     ) {
-        let earlier = std::mem::take(&mut self.foreign);
+        let mut earlier = std::mem::take(&mut self.foreign);
         for service in foreign.filter(|service| service.has_manual_recovery()) {
             for spec in &service.backends {
                 let same_server = own.iter().filter(|one| {
@@ -166,58 +142,91 @@ impl ProvisionalDrains {
                 });
                 let results: Vec<Health> =
                     same_server.filter_map(|one| health.get(one.key(), service.backend_id(spec))).collect();
-                if results.is_empty() && spec.site != site {
+                if results.is_empty() {
                     continue;
                 }
-                let subject = Subject::Backend(service.key(), spec.key());
-                let since = earlier.get(&subject).and_then(|backend| backend.healthy_since).unwrap_or(now);
-                let healthy_since = results.iter().all(|result| *result == Health::Healthy).then_some(since);
-                self.foreign.insert(
-                    subject,
-                    Backend { healthy_since, is_unchecked: results.is_empty(), ..Backend::default() },
-                );
+                let key = (service.key(), spec.key());
+                let mut backend = earlier.remove(&key).unwrap_or_default();
+                backend.set_healthy(now, results.iter().all(|result| *result == Health::Healthy));
+                self.foreign.insert(key, backend);
             }
         }
     }
 
-    /// Returns the primaries that had failed before this member started, once it has given a spare a connection in their place.
-    pub(in crate::daemon) fn poll_replaced(
-        &mut self,
-        traffic: impl FnOnce() -> Totals,
-    ) -> Vec<phalanx_status::ServiceBackend> {
-        let traffic = std::cell::LazyCell::new(traffic);
-        let mut replaced = Vec::new();
-        for (subject, backend) in &mut self.backends {
-            if let Subject::Backend(service, key) = subject
-                && backend.is_failed_primary
-                && !backend.has_history
-                && backend.is_replaced(&traffic)
-            {
-                backend.has_history = true;
-                replaced.push((*service, *key));
-            }
-        }
-        replaced
-    }
-
-    /// Returns the firm drains that replace provisional ones, because this member has given a substitute a connection.
-    pub(in crate::daemon) fn poll_firm(
+    /// Looks at this member's `checks` and `traffic`. Call it several times per second, before a peer's overrides are merged,
+    /// and before a backend returns to use.
+    pub(in crate::daemon) fn poll_failovers(
         &mut self,
         now: Instant,
         overrides: &Overrides,
+        checks: impl Fn(ServiceKey, BackendId) -> Option<CheckHistory>,
         traffic: impl FnOnce() -> Totals,
-    ) -> Vec<OverrideRequest> {
-        let traffic = std::cell::LazyCell::new(traffic);
-        let mut firm = Vec::new();
-        for (subject, backend) in &mut self.backends {
-            if overrides.get(now, subject).is_some_and(|set| is_failure(set) && set.is_provisional())
-                && backend.is_replaced(&traffic)
-            {
-                backend.has_failed_over = true;
-                firm.push(request(subject, OverrideValue::Drain, Cause::Failure.author()));
+    ) -> Failovers {
+        let traffic = LazyCell::new(traffic);
+        let mut failovers = Failovers::default();
+        for (key, backend) in &mut self.backends {
+            let latest = overrides.latest(&subject(key));
+            match backend.poll(now, latest, &|id| checks(key.0, id), || &*traffic) {
+                Some(Outcome::FirmDrain) => {
+                    failovers.drains.push(request(key, OverrideValue::Drain, Cause::Failure.author()));
+                }
+                Some(Outcome::Dispute) => {
+                    self.disputes.insert(*key, (Dispute::PeerKeptBackend, operator_version(overrides, key)));
+                }
+                None => {}
+            }
+            if backend.poll_replaced(|| &*traffic) {
+                failovers.replaced.push(*key);
             }
         }
-        firm
+        failovers
+    }
+
+    /// Returns the backends to ask all live peers about, if a query is due. [`Self::handle_votes`] must follow.
+    pub(in crate::daemon) fn poll_query(
+        &mut self,
+        now: Instant,
+        overrides: &Overrides,
+    ) -> Option<Vec<ServiceBackend>> {
+        if self.query.is_some() || self.queried_at.is_some_and(|at| now < at + QUERY_EVERY) {
+            return None;
+        }
+        let in_doubt = self.backends.iter().filter(|(key, backend)| {
+            backend.awaits_votes() || is_drained_by_cut(now, key, backend, &self.contacts, overrides)
+        });
+        let in_doubt: Vec<ServiceBackend> = in_doubt.map(|(key, _)| *key).collect();
+        if in_doubt.is_empty() {
+            return None;
+        }
+        self.queried_at = Some(now);
+        self.query = Some(in_doubt.clone());
+        Some(in_doubt)
+    }
+
+    /// Handles the replies to a query. Returns the overrides that clear the provisional drains which only a cut has caused.
+    pub(in crate::daemon) fn handle_votes(
+        &mut self,
+        now: Instant,
+        replies: &Replies<Vec<Vote>>,
+        overrides: &Overrides,
+    ) -> Vec<OverrideRequest> {
+        let mut cleared = Vec::new();
+        for (index, key) in self.query.take().into_iter().flatten().enumerate() {
+            let Some(backend) = self.backends.get_mut(&key) else { continue };
+            let mut votes = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok()?.get(index));
+            backend.handle_objection(now, votes.any(|vote| *vote == Vote::NotUnhealthy));
+            let is_healthy_for_all = replies.iter().all(|(peer, reply)| match reply {
+                Ok(votes) => matches!(votes.get(index), Some(Vote::NotUnhealthy | Vote::Abstain)),
+                Err(NoReply::Unsupported) => true,
+                Err(NoReply::Silent(_)) => {
+                    self.contacts.site_of(*peer).is_some_and(|site| !backend.is_checked_at(site))
+                }
+            });
+            if is_healthy_for_all && is_drained_by_cut(now, &key, backend, &self.contacts, overrides) {
+                cleared.push(request(&key, OverrideValue::File, Cause::Failure.provisional_author()));
+            }
+        }
+        cleared
     }
 
     /// Judges the automatic drains that a peer's overrides have added to those from `before`.
@@ -229,63 +238,66 @@ impl ProvisionalDrains {
         merged: &Overrides,
     ) -> Review {
         let mut review = Review::default();
-        let own = self.backends.iter().filter(|(subject, _)| !self.foreign.contains_key(subject));
-        for (subject, backend) in own.chain(&self.foreign) {
-            let Some(received) = merged.latest(subject).filter(|set| set.cause().is_some()) else { continue };
-            if before.latest(subject).is_some_and(|known| known.version == received.version) {
+        let own = self.backends.iter().filter(|(key, _)| !self.foreign.contains_key(key));
+        for (key, backend) in own.chain(&self.foreign) {
+            let subject = subject(key);
+            let Some(received) = merged.latest(&subject).filter(|set| set.cause().is_some()) else {
+                continue;
+            };
+            if before.latest(&subject).is_some_and(|known| known.version == received.version) {
                 continue;
             }
-            let own = before.get(now, subject);
+            let own = before.get(now, &subject);
             let had_failed = own.is_some_and(is_failure);
-            let is_witness = !had_failed && received.is_active(now) && self.is_witness(backend, received);
+            let is_news = !had_failed && received.is_active(now);
+            let is_witness = is_news && self.is_witness(now, backend, received);
             if !received.is_provisional() {
-                if is_witness && is_failure(received) && !backend.is_unchecked {
-                    self.disputed.insert(subject.clone());
+                let gap = self.contacts.gap_to(now, MemberId(received.version.member));
+                let has_used = is_news && gap.is_some_and(|gap| backend.was_used_in(gap));
+                if is_failure(received) && (is_witness || has_used) {
+                    self.disputes.insert(*key, (Dispute::OtherSideFailedOver, None));
                 }
             } else if is_witness || had_failed && backend.has_failed_over {
                 // A third side's provisional drain, or its clearing, must not undo this side's failover either.
                 review.corrections.push(match own {
-                    Some(own) => (MemberId(own.version.member), repeated(now, subject, own)),
-                    None => (local, request(subject, OverrideValue::File, &received.author)),
+                    Some(own) => (MemberId(own.version.member), repeated(now, key, own)),
+                    None => (local, request(key, OverrideValue::File, &received.author)),
                 });
-            } else {
-                review.needs_witness |= received.is_active(now);
             }
         }
+        // A site that has none of the service may be the only path to a witness.
+        review.needs_witness = merged.active(now).any(|(subject, set)| {
+            set.is_provisional()
+                && before.latest(subject).is_none_or(|known| known.version != set.version)
+                && review.corrections.iter().all(|(_, correction)| correction.subject != *subject)
+        });
         review
     }
 
-    /// Returns the backends that another side has failed over from, while they were healthy for this member. Each stays
-    /// among them until an operator drains or undrains it.
+    /// Returns the backends beside which another server may have taken writes. Each stays among them until an operator
+    /// drains or undrains it.
     pub(in crate::daemon) fn poll_disputed(
         &mut self,
-        now: Instant,
         overrides: &Overrides,
-    ) -> &BTreeSet<Subject> {
-        self.disputed.retain(|subject| {
-            (self.backends.contains_key(subject) || self.foreign.contains_key(subject))
-                && overrides.get(now, subject).is_some_and(is_failure)
+    ) -> Vec<(ServiceBackend, Dispute)> {
+        self.disputes.retain(|key, (_, known)| {
+            let is_settled = operator_version(overrides, key).is_some_and(|latest| Some(latest) != *known);
+            (self.backends.contains_key(key) || self.foreign.contains_key(key)) && !is_settled
         });
-        &self.disputed
+        self.disputes.iter().map(|(key, (dispute, _))| (*key, *dispute)).collect()
     }
 
-    fn is_witness(&self, backend: &Backend, drain: &Override) -> bool {
-        let of_author = self.peers.get(&MemberId(drain.version.member)).copied().flatten();
+    fn is_witness(&self, now: Instant, backend: &WatchedBackend, drain: &Override) -> bool {
+        let author = MemberId(drain.version.member);
         if !is_failure(drain) {
             // An ejected backend passes its checks. This member's handshakes were not among the evidence.
-            return of_author.is_some();
+            return self.contacts.absence_of(author).is_some();
         }
-        // The author may have joined the other side during the partition.
-        let absence =
-            of_author.or_else(|| self.peers.values().flatten().copied().min_by_key(|absence| absence.since));
-        backend.healthy_since.zip(absence).is_some_and(|(healthy, absence)| healthy < absence.since)
-    }
-}
-
-impl Backend {
-    /// Returns true if this member has given one of its substitutes a connection.
-    fn is_replaced(&self, traffic: &Totals) -> bool {
-        self.substitutes.iter().flatten().any(|(route, before)| connections(traffic, route) > *before)
+        let partitioned_since = self.contacts.partitioned_since(now, author);
+        backend
+            .healthy_since
+            .zip(partitioned_since)
+            .is_some_and(|(healthy, partitioned)| healthy < partitioned)
     }
 }
 
@@ -297,19 +309,6 @@ pub(in crate::daemon) fn provisional(cause: Cause, drains: Vec<OverrideRequest>)
         .collect()
 }
 
-/// Iterates over the backends that get new connections only in place of the one at index `failed`: the spares behind it,
-/// and the replicas of a single writer.
-fn substitutes(service: &ServiceSpec, failed: usize, is_in_pool: bool) -> impl Iterator<Item = Route> {
-    let is_substitute = move |(index, other): &(usize, &BackendSpec)| {
-        if service.backends[failed].spare {
-            other.spare && service.spares == Spares::First && *index > failed
-        } else {
-            other.spare || !is_in_pool && *index != failed
-        }
-    };
-    service.backends.iter().enumerate().filter(is_substitute).map(|(_, other)| route(service, other))
-}
-
 pub(super) fn route(service: &ServiceSpec, backend: &BackendSpec) -> Route {
     Route {
         address: service.address,
@@ -319,31 +318,40 @@ pub(super) fn route(service: &ServiceSpec, backend: &BackendSpec) -> Route {
     }
 }
 
-/// Datagrams count as connections, because a stateless service has none, and a moved UDP flow is not new.
-fn connections(traffic: &Totals, route: &Route) -> u64 {
-    let total = traffic.get(route);
-    if route.protocol == phalanx_flow::key::UDP { total.packets } else { total.connections }
+/// Returns true if the backend has a provisional drain, although it has failed only while its whole site was silent.
+fn is_drained_by_cut(
+    now: Instant,
+    key: &ServiceBackend,
+    backend: &WatchedBackend,
+    contacts: &Contacts,
+    overrides: &Overrides,
+) -> bool {
+    let silence = backend.site().and_then(|site| contacts.silence_of(site));
+    silence.is_some_and(|silence| backend.has_failed_only_in(silence))
+        && overrides.get(now, &subject(key)).is_some_and(|set| is_failure(set) && set.is_provisional())
 }
 
 fn is_failure(set: &Override) -> bool {
     set.cause() == Some(Cause::Failure)
 }
 
-fn request(subject: &Subject, value: OverrideValue, author: &str) -> OverrideRequest {
-    OverrideRequest {
-        subject: subject.clone(),
-        value,
-        author: author.to_owned(),
-        lasts: None,
-        deadline: None,
-    }
+fn operator_version(overrides: &Overrides, key: &ServiceBackend) -> Option<Version> {
+    overrides.latest(&subject(key)).filter(|set| set.cause().is_none()).map(|set| set.version)
 }
 
-fn repeated(now: Instant, subject: &Subject, set: &Override) -> OverrideRequest {
+const fn subject((service, backend): &ServiceBackend) -> Subject {
+    Subject::Backend(*service, *backend)
+}
+
+fn request(key: &ServiceBackend, value: OverrideValue, author: &str) -> OverrideRequest {
+    OverrideRequest { subject: subject(key), value, author: author.to_owned(), lasts: None, deadline: None }
+}
+
+fn repeated(now: Instant, key: &ServiceBackend, set: &Override) -> OverrideRequest {
     let left = |at: Instant| at.saturating_duration_since(now);
     OverrideRequest {
         lasts: set.ends.map(left),
         deadline: set.resets.map(left),
-        ..request(subject, set.value, &set.author)
+        ..request(key, set.value, &set.author)
     }
 }

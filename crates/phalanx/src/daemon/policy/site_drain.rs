@@ -50,6 +50,9 @@ impl Actions<'_> {
             }
             done.warnings.push(risk);
         }
+        if self.has_local_sites {
+            done.warnings.extend(self.warnings_for_pollers(site, &members, vips));
+        }
         if let Some(time) = lasts {
             done.done += &format!("; the override expires in {}", humantime::format_duration(time));
         }
@@ -86,6 +89,33 @@ impl Actions<'_> {
             format!("the sites are {}", name_lookup::list(&Vec::from_iter(known)))
         };
         Err(Refusal::Invalid("site", format!("no member is at site {}; {advice}", shown(site))))
+    }
+
+    /// Says what the drain does for the clients that only DNS or another poller of the health route can move.
+    fn warnings_for_pollers(
+        &self,
+        site: &str,
+        members: &[&MemberView],
+        vips: &Advertisements,
+    ) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let is_left = |member: &MemberView| {
+            let other = &member.metadata.site;
+            other != site && !self.exchange.overrides().is_site_drained(self.now, other)
+        };
+        if !self.cluster.members.iter().any(is_left) {
+            warnings.push(format!(
+                "site {site} is the last undrained site that this member reaches, so pollers of /healthz/services/NAME may find no site"
+            ));
+        }
+        let statuses = vips.statuses_of_all_sites(&self.effective.services);
+        if statuses.iter().any(|vip| members.iter().any(|member| vip.answered_by == Some(member.id.0))) {
+            warnings.push(format!(
+                "site {site} keeps the VIPs for which it answers ARP or NDP; only pollers of /healthz/services/NAME, such as a \
+                 DNS server, will move their clients"
+            ));
+        }
+        warnings
     }
 
     /// Describes what clients would lose by the drain.

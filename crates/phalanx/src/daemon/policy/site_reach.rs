@@ -167,11 +167,13 @@ impl SiteReach<'_> {
                 "through the other sites",
             ),
             None if site.alive > 0 => (
-                "although its gossip arrives, so cluster.transfer_port may be blocked".to_owned(),
+                "although its gossip arrives, so cluster.transfer_port is blocked, or the path MTU is below the 1228 bytes \
+                 (with IPv6 1248) that QUIC needs"
+                    .to_owned(),
                 "when it returns",
             ),
             None if site.members + site.lost == 0 => (
-                "and has met none since it started, so that site or the link to it is down, \
+                "and have met none since they started, so that site or the link to it is down, \
                  or no member.remote_seeds connects the two"
                     .to_owned(),
                 "when it returns",
@@ -182,13 +184,14 @@ impl SiteReach<'_> {
             OwnerSite::Any => {
                 "new connections to reachable backends work, and open ones continue unless their owner and backup were both there"
             }
-            OwnerSite::Local => "this site still serves its own clients from the backends that it reaches",
+            OwnerSite::Local => "they still serve their own clients from the backends that they reach",
             OwnerSite::Entry => {
-                "connections that enter here and have a reachable backend still work, but get no backup there"
+                "connections that enter at their site and have a reachable backend still work, but get no backup there"
             }
         };
         let mut detail = format!(
-            "this member reaches no member of site {name}{members}, {cause}; {effect}; changes of services and overrides reach it {changes}"
+            "members of site {own} reach no member of site {name}{members}, {cause}; {effect}; changes of services and overrides reach it {changes}",
+            own = self.own_site
         );
         let only_there =
             services.iter().filter(|service| matches!(&service.sites[..], [only] if only == name));
@@ -213,19 +216,44 @@ pub(in crate::daemon) fn mark_explained(
         return;
     }
     for problem in problems {
-        let site = if EFFECTS.iter().any(|code| code.name() == problem.code) {
-            problem.subject.member.map(|id| site_of(MemberId(id)))
-        } else if problem.code == Code::BackendUnhealthy.name() {
-            site_of_backend(services, &problem.subject)
-        } else {
-            None
-        };
+        let site = site_that_explains(&problem.code, &problem.subject, services, &site_of);
         problem.unreachable_site = site.filter(|site| unreachable.contains(site));
     }
 }
 
+/// Returns the site that would cause a problem with this code and subject by being unreachable.
+pub(super) fn site_that_explains(
+    code: &str,
+    subject: &Subject,
+    services: &[ServiceSpec],
+    site_of: impl Fn(MemberId) -> String,
+) -> Option<String> {
+    if EFFECTS.iter().any(|effect| effect.name() == code) {
+        subject.member.map(|id| site_of(MemberId(id)))
+    } else if code == Code::BackendUnhealthy.name() {
+        site_of_backend(services, subject)
+    } else {
+        None
+    }
+}
+
+/// Rewords a problem that only members of other sites report, so that no reader takes "this member" for the one asked.
+pub(in crate::daemon) fn name_reporters(
+    problem: &mut ClusterProblem,
+    is_elsewhere: impl Fn(MemberId) -> bool,
+) {
+    if !problem.seen_by.iter().all(|id| is_elsewhere(MemberId(*id))) {
+        return;
+    }
+    let reporters = match problem.seen_by[..] {
+        [only] => format!("member {}", named(only)),
+        _ => "each reporting member".to_owned(),
+    };
+    problem.detail = problem.detail.replace("this member", &reporters);
+}
+
 /// Returns the site of the backend or host that `subject` names.
-fn site_of_backend(services: &[ServiceSpec], subject: &Subject) -> Option<String> {
+pub(super) fn site_of_backend(services: &[ServiceSpec], subject: &Subject) -> Option<String> {
     let BackendKey { address, .. } = subject.backend.as_ref()?.parse().ok()?;
     let services =
         services.iter().filter(|one| subject.service.as_ref().is_none_or(|name| *name == one.name));

@@ -95,6 +95,14 @@ pub(in crate::daemon) fn rebalance(replies: Replies) -> Result<Done, Refusal> {
     Ok(Done { done: sentences.join("; "), ..all })
 }
 
+/// Marks the backends that `site` does not use. Their health is unknown until [`add_service`] adds another site's report.
+pub(in crate::daemon) fn mark_unknown_health(status: &mut ServiceStatus, service: &ServiceSpec, site: &str) {
+    for (shown, backend) in status.backends.iter_mut().zip(&service.backends) {
+        let is_elsewhere = !backend.site.is_empty() && backend.site != site;
+        shown.health_unknown = !service.is_at(site) || is_elsewhere && service.keeps_backends_to_their_site();
+    }
+}
+
 /// Adds what another site reports of a service. `is_foreign` says that this site does not forward it.
 pub(in crate::daemon) fn add_service(own: &mut ServiceStatus, other: &ServiceStatus, is_foreign: bool) {
     if is_foreign {
@@ -116,6 +124,7 @@ pub(in crate::daemon) fn add_service(own: &mut ServiceStatus, other: &ServiceSta
         if let (Some(pins), Some(more)) = (&mut ours.pinned_clients, theirs.pinned_clients) {
             *pins += more;
         }
+        ours.health_unknown &= theirs.health_unknown;
         if ours.health == BackendHealth::Unchecked && !ours.awaits_check {
             ours.health = theirs.health;
             ours.awaits_check = theirs.awaits_check;

@@ -1,5 +1,6 @@
 //! Everything that a member's state follows from.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
@@ -22,6 +23,8 @@ pub(in crate::daemon) struct Inputs {
     pub(in crate::daemon) overrides: Arc<Overrides>,
     /// The addresses of the members that are confirmed dead.
     pub(in crate::daemon) lost: Vec<IpAddr>,
+    /// The sites whose members are all confirmed dead. A change advances `health`.
+    pub(in crate::daemon) lost_sites: BTreeSet<String>,
     pub(in crate::daemon) view: Arc<View>,
     pub(in crate::daemon) offered_servers: OfferedServers,
     /// Advances when a backend's health has changed, or the evidence on which its flows are evicted. A rebuild reads the
@@ -99,6 +102,7 @@ impl Inputs {
             sources: Arc::new(sources),
             overrides,
             lost: Vec::new(),
+            lost_sites: BTreeSet::new(),
             view: Arc::default(),
             health: Revision::default(),
             observations: Revision::default(),

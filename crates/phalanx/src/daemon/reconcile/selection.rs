@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use phalanx_config::ServiceSpec;
 use phalanx_control::slow_start::SlowStart;
 use phalanx_flow::RankedBackend;
 use phalanx_health::{CheckResults, Health, HealthTable, prefers_site};
@@ -10,6 +11,7 @@ use phalanx_membership::MemberState;
 
 use super::inputs::Revision;
 use super::{Inputs, Overlay};
+use crate::daemon::policy::failing_open::leave_out_lost_sites;
 
 /// The backends for new flows at one time, with one list per service.
 pub(in crate::daemon) struct Selection {
@@ -70,7 +72,15 @@ impl Selection {
         let file = overlay.configuration.file();
         let services = &overlay.effective.services;
         let usable_at = |site: &String| -> Vec<Vec<RankedBackend>> {
-            services.iter().map(|service| health.usable_at(file, service, site)).collect()
+            let usable = |service: &ServiceSpec| {
+                let mut usable = health.usable_at(file, service, site);
+                // A lost site's own list must stay, because its flows are recovered by it.
+                if health.fails_open(service.key()) && !inputs.lost_sites.contains(site) {
+                    leave_out_lost_sites(&mut usable, service, &inputs.lost_sites);
+                }
+                usable
+            };
+            services.iter().map(usable).collect()
         };
         let by_site = if !file.has_local_sites() && services.iter().any(|service| prefers_site(file, service))
         {

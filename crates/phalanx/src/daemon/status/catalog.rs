@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_admin::{
     CatalogSource, ClusterProblems, EditRefusal, EditRequest, EditResult, Freshness, History,
-    ProblemSeverity, Refusal, ServiceSource, Tagged,
+    ProblemSeverity, Refusal, ServiceSource, Tagged, Usage,
 };
 use phalanx_advertise::AddressReport;
 use phalanx_config::{Config, ServiceDefinition, ServiceDefinitions, ServiceSpec};
@@ -96,11 +96,11 @@ impl Daemon for CatalogDaemon {
         result.await.unwrap_or_else(|_| Err("it is shutting down".to_owned()))
     }
 
-    async fn connections(self: Arc<Self>, services: Vec<ServiceKey>) -> Option<Vec<u64>> {
+    async fn usage(self: Arc<Self>, services: Vec<ServiceKey>) -> Option<Vec<Usage>> {
         let status = self.counter.member.shared.status.load_full();
-        let mut affected =
-            status.all_sites.services.iter().filter(|service| services.contains(&service.key()));
-        if affected.any(|service| !status.absent_sites_of(service).is_empty()) {
+        let affected =
+            || status.all_sites.services.iter().filter(|service| services.contains(&service.key()));
+        if affected().any(|service| !status.absent_sites_of(service).is_empty()) {
             return None;
         }
         let asked = Instant::now();
@@ -108,14 +108,19 @@ impl Daemon for CatalogDaemon {
             let totals = self.counter.totals(Freshness::Current).await?;
             let coverage = totals.coverage(Instant::now());
             // A count from before the request may lack a connection that the operator has just seen.
-            if coverage.complete && Duration::from_millis(coverage.age_ms) <= asked.elapsed() {
-                let usage = services.iter().map(|service| totals.service(*service).0);
-                // Refused SYNs stay half-open, and must not keep a broken service from being replaced.
-                return Some(usage.map(|usage| usage.active + usage.finishing).collect());
+            let is_complete = coverage.complete
+                || affected().count() == services.len()
+                    && affected().all(|service| totals.is_complete_at(|site| service.is_at(site)));
+            if is_complete && Duration::from_millis(coverage.age_ms) <= asked.elapsed() {
+                return Some(services.iter().map(|service| totals.service(*service).0).collect());
             }
             tokio::time::sleep(RECOUNT_EVERY).await;
         }
         None
+    }
+
+    fn has_lost_member(&self) -> bool {
+        !self.counter.member.shared.status.load().lost.is_empty()
     }
 
     fn configured(&self) -> Arc<Configured> {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_admin::{DoctorCheck, DoctorReport, EventKind, Freshness};
+use phalanx_admin::{Code, DoctorCheck, DoctorReport, EventKind, Freshness};
 use phalanx_config::Config;
 use phalanx_control::peer_replies::NoReply;
 use phalanx_doctor::{Facts, HostInfo, Peer, ProbeKind, Quic, Watch, Witness};
@@ -178,10 +178,19 @@ impl Doctor {
         let (status, advertisements) =
             (self.member.shared.status.load(), self.member.shared.advertiser.current());
         let services = status.services.iter().filter(|service| !status.configured.is_foreign(service));
+        let mut services: Vec<_> = services.cloned().collect();
+        // The check `quic` names an unreachable site, and the silence of its backends says nothing more.
+        for site in
+            self.member.shared.problems.subjects(Code::SiteUnreachable).into_iter().filter_map(|one| one.site)
+        {
+            for service in &mut services {
+                service.backends.retain(|backend| backend.site != site);
+            }
+        }
         let mut vips = advertisements.statuses();
         vips.retain(|vip| !advertisements.is_of_other_sites(vip.address));
         Facts {
-            config: Config { services: services.cloned().collect(), ..self.file.clone() },
+            config: Config { services, ..self.file.clone() },
             kubernetes_vips: status
                 .configured
                 .kubernetes_services()

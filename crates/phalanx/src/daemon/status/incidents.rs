@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use phalanx_admin::{
-    ChangeLevel, Event, EventKind, EventQuery, EventSummary, Events, Freshness, Subject, rough_duration,
+    ChangeLevel, Code, Event, EventKind, EventQuery, EventSummary, Events, Freshness, Subject, rough_duration,
 };
 use phalanx_config::counted;
 use phalanx_control::TableRanking;
@@ -23,8 +23,10 @@ use phalanx_status::history;
 use phalanx_status::host_events::{FEW_BACKENDS, Groups};
 
 use super::cluster_totals::Counter;
+use super::sites::SiteList;
 use super::{MemberHandle, lock, run_blocking};
 use crate::daemon::peer_rpc::{self, Json, Responder};
+use crate::daemon::policy::site_events;
 use crate::daemon::policy::status_problems::FailedBackend;
 
 /// The time that the other members get for their scans. They may have noticed the departure a little later.
@@ -37,6 +39,7 @@ const SHARE_KEPT: Duration = RESETS_WITHIN.saturating_add(Duration::from_secs(7)
 pub(in crate::daemon) struct Incidents {
     member: Arc<MemberHandle>,
     counter: Arc<Counter>,
+    sites: Arc<SiteList>,
     departures: Mutex<Departures>,
     /// This member's counts of the latest departure of each member.
     shares: Mutex<HashMap<MemberId, OwnShare>>,
@@ -61,10 +64,11 @@ fn is_alive(member: &MemberView) -> bool {
 }
 
 impl Incidents {
-    pub(super) fn new(counter: Arc<Counter>) -> Self {
+    pub(super) fn new(counter: Arc<Counter>, sites: Arc<SiteList>) -> Self {
         Self {
             member: Arc::clone(&counter.member),
             counter,
+            sites,
             departures: Mutex::default(),
             shares: Mutex::default(),
             lost_flows_counted: Mutex::default(),
@@ -267,16 +271,36 @@ impl Incidents {
     }
 
     /// Answers a peer's request for events in the background.
-    pub(in crate::daemon) fn answer_events(&self, query: EventQuery, reply: Responder<Json<Vec<Event>>>) {
-        let history = self.member.shared.problems.history().clone();
-        self.member.runtime.spawn_blocking(move || reply.send(&Json(history.select(&query))));
+    pub(in crate::daemon) fn answer_events(
+        self: &Arc<Self>,
+        query: EventQuery,
+        reply: Responder<Json<Vec<Event>>>,
+    ) {
+        let incidents = Arc::clone(self);
+        self.member.runtime.spawn_blocking(move || reply.send(&Json(incidents.own_events(&query))));
+    }
+
+    /// Returns this member's events that match `query`. Blocks.
+    fn own_events(&self, query: &EventQuery) -> Vec<Event> {
+        let problems = &self.member.shared.problems;
+        let of_problems = EventQuery {
+            kinds: vec![EventKind::Problem],
+            limit: EventQuery::MAX_LIMIT,
+            ..EventQuery::default()
+        };
+        let lasts = |site: &str| problems.has(Code::SiteUnreachable, &Subject::site(site));
+        let outages = site_events::outages(&problems.history().select(&of_problems), lasts);
+        let mut events = problems.history().select(query);
+        let status = self.member.shared.status.load();
+        site_events::mark_explained(&mut events, &outages, &status.services, |id| self.sites.site_of(id));
+        events
     }
 
     /// Returns the events of all members.
     pub(super) async fn cluster_events(self: Arc<Self>, query: EventQuery) -> Events {
         let (replies, missing) = self.member.ask_peers(peer_rpc::Events(Json(query.clone()))).await;
         run_blocking(move || {
-            let own = (self.member.local.0, self.member.shared.problems.history().select(&query));
+            let own = (self.member.local.0, self.own_events(&query));
             let peers = replies.into_iter().map(|(id, Json(events))| (id.0, events));
             Events { events: history::merged(peers.chain([own]), query.limit), missing }
         })

@@ -80,13 +80,15 @@ impl MemberHandle {
         let hides_rows = |absent: &[MemberId]| {
             let mut rows = status.table.used_rows().map(|row| status.table.holders(row));
             rows.any(|holders| holders.iter().take(copies).flatten().all(|id| absent.contains(id)))
-                || status.cluster.remote_sites().values().any(|members| {
-                    // This member lacks that site's row table, in which any members may share a row.
-                    members.iter().filter(|member| absent.contains(&member.id)).count()
-                        >= copies.min(members.len())
-                })
         };
         let mut reports = Reports::collect(self.local, &status.cluster, ask, hides_rows).await;
+        for (site, members) in status.cluster.remote_sites() {
+            // This member lacks that site's row table, in which any members may share a row.
+            let absent = members.iter().filter(|member| reports.absent.contains_key(&member.id)).count();
+            if absent >= copies.min(members.len()) {
+                reports.other_sites.with_hidden_rows.insert(site.to_owned());
+            }
+        }
         reports.other_sites.absent = status.absent_sites().into_iter().map(str::to_owned).collect();
         reports
     }

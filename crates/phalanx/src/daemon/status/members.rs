@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use phalanx_admin::{LostMember, MemberStatus, Members};
 use phalanx_flow::MemberId;
+use phalanx_flow::member::Liveness;
 use phalanx_membership::{MemberState, MemberView};
 
 use super::{Source, liveness_name};
@@ -68,7 +69,10 @@ impl Source {
                     },
                     waits: waits(member),
                     pending_weight: pending_weight(member),
-                    ready: status.view.pending.is_some_and(|name| member.is_ready_for(name)),
+                    ready: match status.view.pending.filter(|_| !status.cluster.is_remote(member.id)) {
+                        Some(name) => member.is_ready_for(name),
+                        None => member.state == MemberState::Active && member.liveness == Liveness::Alive,
+                    },
                     flows: member.metadata.flows,
                     unprotected_flows,
                     rows_owned: of_member.owned,

@@ -68,7 +68,12 @@ impl ProblemList {
             let others = status.cluster.members.iter().filter(|member| member.id != self.member.local);
             ClusterProblems { problems: Vec::new(), missing: others.map(|member| member.id.0).collect() }
         });
-        ClusterProblems { problems: merged(self.own().into_iter().chain(problems)), missing }
+        let mut problems = merged(self.own().into_iter().chain(problems));
+        let own_site = self.sites.site_of(self.member.local);
+        for problem in &mut problems {
+            site_reach::name_reporters(problem, |id| self.sites.site_of(id) != own_site);
+        }
+        ClusterProblems { problems, missing }
     }
 }
 

@@ -62,6 +62,7 @@ impl Source {
                         status.health.get(key, id),
                         Some(Health::Starting | Health::Unknown { .. })
                     ),
+                    health_unknown: false,
                     reason: failed.and_then(BackendCheck::reason),
                     down_since_ms: down_since.map(|time| time.as_millis() as u64),
                     check_ms: checks
@@ -131,6 +132,7 @@ impl Source {
             refuses: status.health.refuses(key),
             uses_spares: status.health.uses_spares(key),
             usage: None,
+            usage_complete: false,
             traffic: Some(traffic.of(key)),
             backends,
         }
@@ -143,6 +145,7 @@ impl Source {
         let checks = checks.map(|check| ((check.service, check.backend), check)).collect();
         let vips = self.member.shared.advertiser.current();
         let traffic = self.queries.traffic.meter.read(self.member.forwarder.traffic());
+        let unreachable = self.queries.sites.unreachable();
         Services {
             coverage: None,
             catalog: Some(self.catalog.status(&status.configured)),
@@ -156,6 +159,13 @@ impl Source {
                     let mut shown =
                         self.service_status(&status, (index, service), &flows, &checks, &vips, &traffic);
                     shown.takeover = takeover(&status, service, totals);
+                    let has_local_sites = status.configured.has_local_sites();
+                    // Sites that share a row table are not asked, but report their failed backends as problems.
+                    let is_out_of_reach = status.configured.is_foreign(service)
+                        && service.sites.iter().all(|site| unreachable.contains(site));
+                    if has_local_sites || is_out_of_reach {
+                        site_results::mark_unknown_health(&mut shown, service, &self.site);
+                    }
                     for other in others.services.iter().filter(|other| other.name == service.name) {
                         site_results::add_service(&mut shown, other, status.configured.is_foreign(service));
                     }

@@ -143,7 +143,7 @@ impl Report {
             }
             let service = overrides.service_name(*key);
             let proviso = if set.is_provisional() {
-                "; the drain is provisional, and ends if a missing member returns for which the backend has stayed healthy"
+                "; the drain is provisional, and ends if only a partition has failed its checks"
             } else {
                 ""
             };

@@ -156,14 +156,7 @@ impl ControlDriver {
         self.backends.provisional_drains.handle_health(now, &effective.services, &selection.health, traffic);
         let all = effective.configured.of_all_sites();
         let foreign = all.services.iter().filter(|service| all.is_foreign(service));
-        let site = &overlay.configuration.file().member.site;
-        self.backends.provisional_drains.handle_foreign(
-            now,
-            site,
-            foreign,
-            &effective.services,
-            &selection.health,
-        );
+        self.backends.provisional_drains.handle_foreign(now, foreign, &effective.services, &selection.health);
         self.backends.apply(now, selection, effective, self.overrides.current(), &mut self.core);
         self.prepared = None;
         let outside_kubernetes = &effective.services[..effective.configured.outside_kubernetes().len()];

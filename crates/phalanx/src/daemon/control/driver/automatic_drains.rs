@@ -10,7 +10,7 @@ use phalanx_membership::Release;
 use phalanx_status::{Code, Severity, condition};
 
 use crate::daemon::control::ControlDriver;
-use crate::daemon::policy::provisional_drains;
+use crate::daemon::policy::provisional_drains::{self, Dispute};
 
 impl ControlDriver {
     /// Sets and shares drains. They are provisional if a member had no part in the verdict.
@@ -60,32 +60,38 @@ impl ControlDriver {
     /// Notes the absent peers, makes drains firm, and reports the disputed ones.
     pub(in crate::daemon::control) fn watch_provisional_drains(&mut self, now: Instant) {
         let view = &self.cluster;
-        let responsive = view.members.iter().filter(|peer| !peer.is_unresponsive()).map(|peer| peer.id);
-        let responsive = responsive.filter(|id| self.links.is_connected(*id));
+        let responsive =
+            view.members.iter().filter(|peer| !peer.is_unresponsive() && self.links.is_connected(peer.id));
+        let responsive = responsive.map(|peer| (peer.id, peer.metadata.site.as_str()));
         let known = view.members.iter().map(|member| member.id).chain(self.log.lost().map(|(id, ..)| id));
-        let drains = &mut self.backends.provisional_drains;
-        drains.handle_peers(now, &responsive.collect(), &known.collect());
+        let site = &self.state.file().member.site;
+        self.backends.provisional_drains.handle_peers(now, site, &responsive.collect(), &known.collect());
 
         let overrides = self.overrides.current();
+        let failovers = self.backends.poll_failovers(now, overrides, || self.forwarder.traffic());
         let mut conditions = Vec::new();
-        for subject in drains.poll_disputed(now, overrides) {
-            let Subject::Backend(key, backend) = subject else { continue };
-            let service = overrides.service_name(*key);
-            let detail = format!(
-                "the other side of a partition has failed over from {}, which stayed healthy for this member, so two servers \
-                 may have taken writes; it stays drained",
-                overrides.describe(subject)
-            );
-            let about = (Code::FailoverDisputed, phalanx_status::Subject::backend(service, *backend));
+        for ((key, backend), dispute) in self.backends.provisional_drains.poll_disputed(overrides) {
+            let service = overrides.service_name(key);
+            let name = overrides.describe(&Subject::Backend(key, backend));
+            let detail = match dispute {
+                Dispute::OtherSideFailedOver => format!(
+                    "the other side of a partition has failed over from {name}, which worked for this member meanwhile, so two \
+                     servers may have taken writes; it stays drained"
+                ),
+                Dispute::PeerKeptBackend => format!(
+                    "this member has given connections to another server in place of {name}, which worked for another member \
+                     meanwhile, so two servers may have taken writes"
+                ),
+            };
+            let about = (Code::FailoverDisputed, phalanx_status::Subject::backend(service, backend));
             conditions.push(condition!(about, Severity::Warning, "partition has failed over from a healthy backend", detail, %service, %backend));
         }
         self.backends.dispute_reporter.report(now, conditions);
 
-        for primary in drains.poll_replaced(|| self.forwarder.traffic()) {
+        for primary in failovers.replaced {
             self.backends.resets.manual_recovery.handle_replaced(primary);
             self.state.inputs.health.advance();
         }
-        let firm = drains.poll_firm(now, overrides, || self.forwarder.traffic());
-        self.drain_automatically(now, Cause::Failure, firm, false);
+        self.drain_automatically(now, Cause::Failure, failovers.drains, false);
     }
 }

@@ -1,4 +1,7 @@
+use std::collections::BTreeMap;
+
 use phalanx_config::Spares;
+use phalanx_control::reset_agreement::Vote;
 use phalanx_forwarder::{Totals, Traffic};
 
 use super::super::provisional_drains::{ProvisionalDrains, route};
@@ -26,6 +29,16 @@ fn with_override(cluster: &Cluster, index: usize, value: OverrideValue, author: 
     overrides
 }
 
+/// A check that has no result yet.
+fn no_result(service: phalanx_forwarder::ServiceKey, id: phalanx_flow::BackendId) -> CheckHistory {
+    CheckHistory {
+        backend: (service, BackendKey::of(&id)),
+        failures: 0,
+        failing_since: None,
+        last_success_at: None,
+    }
+}
+
 /// Plays a history with one letter for each 4 s. The backend is healthy (`.`) or not (`x`), and the peer responds (`.`) or
 /// not (`?`). A `_` is a pause of this member.
 fn after(health: &str, contact: &str) -> (ProvisionalDrains, Instant) {
@@ -36,7 +49,12 @@ fn after(health: &str, contact: &str) -> (ProvisionalDrains, Instant) {
         if health != '_' {
             let cluster = Cluster::new(&format!("{health}."), ".");
             drains.handle_health(now, &cluster.effective.services, &cluster.health, Totals::default);
-            drains.handle_peers(now, &BTreeSet::from_iter((contact == '.').then_some(PEER)), &[PEER].into());
+            drains.handle_peers(
+                now,
+                "",
+                &BTreeMap::from_iter((contact == '.').then_some((PEER, ""))),
+                &[PEER].into(),
+            );
         }
     }
     (drains, now)
@@ -64,13 +82,9 @@ fn only_a_witness_clears_a_provisional_drain_or_disputes_a_firm_one() {
                 review.corrections.iter().any(|(_, request)| request.value == OverrideValue::File);
             assert_eq!(is_cleared, is_witness && author == PROVISIONAL, "{case}");
             assert_eq!(review.needs_witness, !is_witness && author == PROVISIONAL, "{case}");
-            assert_eq!(
-                !drains.poll_disputed(now, &merged).is_empty(),
-                is_witness && author == FIRM,
-                "{case}"
-            );
+            assert_eq!(!drains.poll_disputed(&merged).is_empty(), is_witness && author == FIRM, "{case}");
             let confirmed = with_override(&cluster, 0, OverrideValue::Drain, "alice");
-            assert!(drains.poll_disputed(now, &confirmed).is_empty(), "{case}");
+            assert!(drains.poll_disputed(&confirmed).is_empty(), "{case}");
         }
     }
 }
@@ -136,7 +150,9 @@ fn drain_becomes_firm_when_a_substitute_gets_a_connection() {
         drains.handle_health(now, &after.effective.services, &after.health, || traffic.clone());
         let overrides = with_override(&after, failed, OverrideValue::Drain, PROVISIONAL);
         let case = format!("spares from {first_spare}, {failed} fails, {used:?} is used");
-        assert_eq!(drains.poll_firm(now, &overrides, || traffic).len(), usize::from(is_firm), "{case}");
+        let failovers =
+            drains.poll_failovers(now, &overrides, |key, id| Some(no_result(key, id)), || traffic);
+        assert_eq!(failovers.drains.len(), usize::from(is_firm), "{case}");
 
         let cleared = with_override(&drained, failed, OverrideValue::File, PROVISIONAL);
         let review = drains.review(now, LOCAL, drained.exchange.overrides(), &cleared);
@@ -145,38 +161,89 @@ fn drain_becomes_firm_when_a_substitute_gets_a_connection() {
 }
 
 #[test]
-fn site_of_a_backend_is_a_witness_for_the_service_of_another_site() {
+fn other_site_is_a_witness_only_if_it_checks_the_server_and_has_lost_the_author() {
+    const NEIGHBOUR: MemberId = MemberId(3);
     // This site's own service has the same servers, with this health.
-    for (backend_site, own, clears, disputes) in [
-        ("here", None, true, false),
-        ("elsewhere", None, false, false),
-        ("", Some(".."), true, true),
-        ("here", Some("x."), false, false),
+    for (own, lost, is_witness) in [
+        (None, PEER, false),
+        (Some(".."), PEER, true),
+        (Some("x."), PEER, false),
+        (Some(".."), NEIGHBOUR, false),
     ] {
         let foreign = Cluster::with("..", ".", |service| {
             service.address = [192, 0, 2, 99].into();
-            service.backends[0].site = backend_site.to_owned();
+            "here".clone_into(&mut service.backends[0].site);
         });
         let local = Cluster::new(own.unwrap_or(".."), ".");
         let services = if own.is_some() { &local.effective.services[..] } else { &[] };
         let mut drains = ProvisionalDrains::default();
-        drains.handle_foreign(
-            foreign.now,
-            "here",
-            foreign.effective.services.iter(),
-            services,
-            &local.health,
-        );
-        drains.handle_peers(foreign.now, &[PEER].into(), &[PEER].into());
-        let now = foreign.now + SECOND;
-        drains.handle_peers(now, &BTreeSet::new(), &[PEER].into());
+        drains.handle_foreign(foreign.now, foreign.effective.services.iter(), services, &local.health);
+        let mut responsive = BTreeMap::from([(PEER, "there"), (NEIGHBOUR, "here")]);
+        let mut now = foreign.now;
+        for second in 0..20 {
+            now += SECOND;
+            if second == 15 {
+                responsive.remove(&lost);
+            }
+            drains.handle_peers(now, "here", &responsive, &[PEER, NEIGHBOUR].into());
+        }
 
         let [provisional, firm] =
             [PROVISIONAL, FIRM].map(|author| with_override(&foreign, 0, OverrideValue::Drain, author));
         let review = drains.review(now, LOCAL, foreign.exchange.overrides(), &provisional);
-        assert_eq!(!review.corrections.is_empty(), clears, "{backend_site} {own:?}");
+        assert_eq!(!review.corrections.is_empty(), is_witness, "{own:?} {lost}");
         assert!(drains.review(now, LOCAL, foreign.exchange.overrides(), &firm).corrections.is_empty());
-        assert_eq!(!drains.poll_disputed(now, &firm).is_empty(), disputes, "{backend_site} {own:?}");
+        assert_eq!(!drains.poll_disputed(&firm).is_empty(), is_witness, "{own:?} {lost}");
+    }
+}
+
+#[test]
+fn drain_is_cleared_if_only_the_silence_of_its_site_has_failed_the_checks() {
+    // One letter for each 4 s: the backend's check passes (`.`) or fails (`x`), and its site responds (`.`) or not (`?`).
+    for (results, contact, vote, is_cleared) in [
+        (".....xxxx..", ".....????..", Vote::NotUnhealthy, true),
+        (".....xxxx..", ".....????..", Vote::Abstain, true),
+        (".....xxxx..", ".....????..", Vote::Unhealthy, false),
+        (".....xxxx..", "...........", Vote::NotUnhealthy, false),
+        (".xxxxxxxx..", ".....????..", Vote::NotUnhealthy, false),
+        (".....xxxx..", ".????????..", Vote::NotUnhealthy, false),
+        (".....xxxxxx.", ".....???....", Vote::NotUnhealthy, false),
+        (".....xxxx..", ".....??????", Vote::NotUnhealthy, false),
+    ] {
+        let at_b = |service: &mut ServiceSpec| "b".clone_into(&mut service.backends[0].site);
+        let mut drains = ProvisionalDrains::default();
+        let mut now = Instant::now();
+        let mut overrides = Overrides::default();
+        let mut failures = 0;
+        let mut failing_since = None;
+        for (result, contact) in results.chars().zip(contact.chars()) {
+            now += SECOND * 4;
+            let has_failed = result == 'x';
+            failures += u64::from(has_failed);
+            failing_since = has_failed.then(|| failing_since.unwrap_or(now));
+            let cluster = Cluster::with(
+                if has_failed {
+                    "x."
+                } else if failures > 0 {
+                    "f."
+                } else {
+                    ".."
+                },
+                ".",
+                at_b,
+            );
+            if has_failed {
+                overrides = with_override(&cluster, 0, OverrideValue::Drain, PROVISIONAL);
+            }
+            let responsive = BTreeMap::from_iter((contact == '.').then_some((PEER, "b")));
+            drains.handle_peers(now, "a", &responsive, &[PEER].into());
+            drains.handle_health(now, &cluster.effective.services, &cluster.health, Totals::default);
+            let check = |key, id| Some(CheckHistory { failures, failing_since, ..no_result(key, id) });
+            drains.poll_failovers(now, &overrides, check, Totals::default);
+        }
+        drains.poll_query(now, &overrides);
+        let cleared = drains.handle_votes(now, &vec![(PEER, Ok(vec![vote]))], &overrides);
+        assert_eq!(cleared.len(), usize::from(is_cleared), "{results} {contact} {vote:?}");
     }
 }
 
@@ -192,7 +259,12 @@ fn primary_that_was_down_at_the_start_counts_as_failed_once_a_spare_is_used() {
             route(cluster.service(), cluster.service().backends.last().unwrap()),
             Traffic { connections, ..Traffic::default() },
         );
-        assert_eq!(drains.poll_replaced(|| traffic.clone()).len(), expected, "{backends} {connections}");
-        assert_eq!(drains.poll_replaced(|| traffic.clone()), [], "an undrain must be the last word");
+        let mut replaced = || {
+            drains
+                .poll_failovers(cluster.now, &Overrides::default(), |_, _| None, || traffic.clone())
+                .replaced
+        };
+        assert_eq!(replaced().len(), expected, "{backends} {connections}");
+        assert_eq!(replaced(), [], "an undrain must be the last word");
     }
 }

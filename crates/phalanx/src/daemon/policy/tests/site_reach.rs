@@ -89,7 +89,7 @@ fn reports_of_many_sites_are_requested_less_often() {
 }
 
 /// A service of `sites`, with two backends at site a and the third at site b.
-fn backends_at_two_sites(backends: &str, sites: &[&str]) -> Cluster {
+pub(super) fn backends_at_two_sites(backends: &str, sites: &[&str]) -> Cluster {
     Cluster::with(backends, ".", |service| {
         service.method = Method::Gue;
         service.sites = sites.iter().map(ToString::to_string).collect();
@@ -103,7 +103,7 @@ fn backends_at_two_sites(backends: &str, sites: &[&str]) -> Cluster {
 fn site_that_a_started_member_has_not_met_is_unreachable() {
     let cluster = backends_at_two_sites("...", &["b"]);
     for (unmet, reachable, words) in
-        [(&["a", "b"][..], Some(false), "has met none"), (&[], None, "advertises VIP")]
+        [(&["a", "b"][..], Some(false), "have met none"), (&[], None, "advertises VIP")]
     {
         let reach = SiteReach { unmet: unmet.iter().copied().collect(), ..reach("a.") };
         let sites = reach.sites(["b"], &Reports::new());

@@ -1,0 +1,98 @@
+use phalanx_admin::{BackendCondition, ChangeLevel, Event, EventKind};
+use phalanx_status::history::event;
+
+use super::super::failing_open::leave_out_lost_sites;
+use super::super::service_health::SiteState;
+use super::super::site_events::{mark_explained, outages};
+use super::site_reach::backends_at_two_sites;
+use super::*;
+
+#[test]
+fn site_serves_while_a_regular_backend_of_its_own_is_healthy_and_undrained() {
+    // The first two backends are at site a. The results are with and without the condition on the backends.
+    for (backends, sites, is_ready, is_drained, expected) in [
+        ("x..", &["a"][..], true, false, [true, true]),
+        ("xd.", &["a"], true, false, [false, true]),
+        ("...", &[], true, false, [true, true]),
+        ("...", &["b"], true, false, [false, false]),
+        ("...", &["a"], true, true, [false, false]),
+        ("...", &["a"], false, false, [false, false]),
+    ] {
+        let cluster = backends_at_two_sites(backends, sites);
+        let state = SiteState {
+            site: "a",
+            is_ready,
+            is_drained,
+            services: &cluster.effective.services,
+            health: &cluster.health,
+        };
+        let serving = [BackendCondition::Required, BackendCondition::Ignored]
+            .map(|condition| state.service_health(&cluster.service().name, condition).unwrap().serving);
+        assert_eq!(serving, expected, "{backends} at {sites:?}");
+        assert_eq!(state.service_health("other", BackendCondition::Ignored).is_none(), is_ready);
+    }
+}
+
+#[test]
+fn backend_without_a_site_serves_every_site_unless_it_is_a_spare() {
+    for spare in [false, true] {
+        let cluster = Cluster::with("x.", ".", |service| service.backends[1].spare = spare);
+        let services = &cluster.effective.services;
+        let state =
+            SiteState { site: "a", is_ready: true, is_drained: false, services, health: &cluster.health };
+        assert_eq!(
+            state.service_health(&services[0].name, BackendCondition::Required).unwrap().serving,
+            !spare
+        );
+    }
+}
+
+#[test]
+fn failing_open_leaves_out_lost_sites_if_other_backends_remain() {
+    let cluster = backends_at_two_sites("xxx", &[]);
+    let service = cluster.service();
+    for (lost, expected) in [("", 3), ("b", 2), ("a", 1), ("ab", 3)] {
+        let ids = service.backends.iter().map(|backend| service.backend_id(backend));
+        let mut usable = ids.map(|id| phalanx_flow::RankedBackend { id, weight: 1 }).collect();
+        leave_out_lost_sites(&mut usable, service, &lost.chars().map(String::from).collect());
+        assert_eq!(usable.len(), expected, "{lost}");
+    }
+}
+
+#[test]
+fn cut_explains_only_the_events_of_its_site_at_its_time() {
+    // Site b is cut off (`C`) and returns (`H`). Its backend fails (`f`) or recovers (`r`), a backend of site a fails (`a`),
+    // its member is down (`m`), and `.` takes a minute.
+    let cluster = backends_at_two_sites("...", &[]);
+    let of_backend = |at| phalanx_status::Subject::backend(&cluster.service().name, backend(at));
+    for (recorded, lasts, unexplained) in [
+        ("fmC.rH", false, "CH"),
+        ("f.aC.fHr.r", false, "faCHr"),
+        ("C.Hf", false, "CHf"),
+        ("fC.f", true, "C"),
+        ("fC.f", false, "Cf"),
+        ("fmr", false, "fmr"),
+    ] {
+        let mut at_ms = 0;
+        let mut events = Vec::new();
+        for letter in recorded.chars() {
+            at_ms += if letter == '.' { 60_000 } else { 1000 };
+            let (kind, code, subject) = match letter {
+                '.' => continue,
+                'C' | 'H' => {
+                    (EventKind::Problem, Some(Code::SiteUnreachable), phalanx_status::Subject::site("b"))
+                }
+                'm' => (EventKind::Problem, Some(Code::MemberDown), phalanx_status::Subject::member(3)),
+                'a' => (EventKind::Backend, None, of_backend(0)),
+                _ => (EventKind::Backend, None, of_backend(2)),
+            };
+            let level = if "Hr".contains(letter) { ChangeLevel::Info } else { ChangeLevel::Warning };
+            let code = code.map(|code| code.name().to_owned());
+            events.push(Event { at_ms, subject, code, ..event(kind, level, &letter.to_string()) });
+        }
+        let found = outages(&events, |_| lasts);
+        mark_explained(&mut events, &found, &cluster.effective.services, |_| "b".to_owned());
+        events.retain(|event| event.unreachable_site.is_none());
+        assert_eq!(events.iter().map(|event| &*event.text).collect::<String>(), unexplained, "{recorded}");
+    }
+}

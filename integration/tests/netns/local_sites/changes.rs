@@ -1,0 +1,72 @@
+//! A change, a failure or a new name stays at its site.
+
+use super::*;
+
+#[test]
+fn site_changes_only_its_own_services_and_reports_their_health() {
+    let mut sites = Sites::build(2);
+    for id in [1, 3] {
+        sites.spawn(id);
+    }
+    eventually("the sites have met", || {
+        [1, 3].iter().all(|id| sites.daemons.ask(*id, "/v1/members")["members"][1]["ready"] == true)
+    });
+    sites.apply(1, &web_a().replace("web-a", "web"));
+    drop(sites.open(1, VIP_A, 'a'));
+    eventually("only handshakes show the clients", || {
+        let usage = &sites.daemons.ask(3, "/v1/services?wait=true")["services"][0]["usage"];
+        usage["active"] == 0 && usage["finishing"] == 0 && usage["handshakes"]["completed"].as_u64() > Some(0)
+    });
+    let same_name = sites.file(&web_b().replace("web-b", "web"));
+    assert_has(&sites.daemons.run_refused(3, &["apply", &same_name]), "clients in the last minute");
+    assert_has(&sites.daemons.run_refused(3, &["apply", &same_name, "--site", "b", "--force"]), "for site a");
+
+    sites.daemons.run_ok(3, &["apply", &sites.file(&web_b()), "--site", "b", "--prune"]);
+    let exported = sites.daemons.run_ok(1, &["export", "--site", "b"]);
+    assert!(exported.contains("10.2.0.100") && !exported.contains("10.1.0.100"), "{exported}");
+    let status = |name: &str| sites.daemons.get(1, &format!("/healthz/services/{name}")).expect("a reply").0;
+    assert_eq!(["web", "web-b", "other"].map(status), [200, 503, 404]);
+}
+
+#[test]
+fn anycast_site_withdraws_its_route_only_while_another_has_a_healthy_backend() {
+    let mut sites = Sites::start();
+    let web = service("web", &format!("{ANYCAST}:80"), "l2", &[1, 2], "");
+    sites.apply(1, &web.replace("kind = 'tcp'", "kind = 'tcp', target = 'backend'"));
+    let until_routed_by = |sites: &Sites, members: &[u32]| {
+        eventually(&format!("members {members:?} have the route"), || {
+            sites.daemons.ask(1, "/v1/services")["vips"][0]["routed_by"] == Value::from(members)
+        });
+    };
+    until_routed_by(&sites, &[1, 2, 3, 4]);
+    sites.servers.truncate(2);
+    until_routed_by(&sites, &[1, 2]);
+    sites.servers.clear();
+    until_routed_by(&sites, &[1, 2, 3, 4]);
+}
+
+/// Follows the steps of docs/set-up/sites.md.
+#[test]
+fn site_is_renamed_without_disturbing_the_other() {
+    let mut sites = Sites::start();
+    sites.apply(1, &(web_a() + &web_b()));
+    let pool = sites.open(1, VIP_A, 'a');
+    sites.daemons.run_ok(1, &["drain", "--site", "b", "--force"]);
+    for id in 3..=4 {
+        sites.daemons.run_ok(id, &["leave", "--wait", "--force"]);
+        sites.daemons.kill(id);
+    }
+    for id in 3..=4 {
+        sites.configure(id, |text| text.replace("site = 'b'", "site = 'lyon'"));
+        sites.daemons.spawn(id);
+    }
+    sites.settle();
+    sites
+        .daemons
+        .run_ok(1, &["apply", &sites.file(&(web_a() + &web_b().replace("'b'", "'lyon'"))), "--force"]);
+    sites.daemons.run_ok(1, &["undrain", "--site", "b"]);
+    sites.open(2, VIP_B, 'b');
+    assert_answered(&pool, 'a');
+    eventually("no problem names a site", || !sites.problems(1).contains("site_unreachable"));
+    assert_eq!(sites.daemons.ask(1, "/v1/members")["sites"].as_array().map(Vec::len), Some(2));
+}

@@ -42,6 +42,24 @@ async fn refused(uri: &str) -> ErrorBody {
 }
 
 #[tokio::test]
+async fn listener_for_pollers_serves_only_the_health_routes() {
+    for (path, status) in [
+        ("/healthz", 200),
+        ("/healthz/services/web", 503),
+        ("/healthz/services/web?backends=ignore", 200),
+        ("/healthz/services/web?backend=ignore", 400),
+        ("/healthz/services/other", 404),
+        ("/v1/services", 403),
+        ("/metrics", 403),
+        ("/", 403),
+    ] {
+        let routes = router::poller_router(Arc::new(Fake { ready: true }));
+        let response = routes.oneshot(Request::get(path).body(Body::empty()).unwrap()).await.unwrap();
+        assert_eq!(response.status(), status, "{path}");
+    }
+}
+
+#[tokio::test]
 async fn responses_round_trip_through_json() {
     let source = Arc::new(Fake { ready: true });
     assert_eq!(get::<Members>("/v1/members").await, Arc::clone(&source).members().await);

@@ -98,7 +98,7 @@ export interface MemberStatus {
   waits: string | null;
   /** The new weight, if the pending change is one of weight. */
   pending_weight?: number;
-  /** During a planned membership change, whether the member has sent all its records for that change. */
+  /** During a planned membership change at its site, whether the member has sent all its records for that change. Otherwise, since version 0.8, whether it is active and alive. Only its own `/healthz` says whether it takes traffic. */
   ready: boolean;
   /** The number of flows that the member holds, as it last reported. */
   flows: number;
@@ -226,6 +226,8 @@ export interface ServiceStatus {
   traffic: Traffic | null;
   /** The connections and rates of the service in the whole cluster. */
   usage?: Usage;
+  /** True if no connection of this service is uncounted. That can hold without `coverage.complete`, if the members that could not be asked are at sites that do not have the service. Otherwise absent. Since version 0.8. */
+  usage_complete?: boolean;
   /** The configured backends in configuration order, followed by removed backends that still have flows. */
   backends: BackendStatus[];
 }
@@ -270,6 +272,8 @@ export interface BackendStatus {
   health: BackendHealth;
   /** True if the backend has a health check that has not decided yet. `health` is then `unchecked`. */
   awaits_check: boolean;
+  /** True if only other sites use the backend, and none of them can be asked about it. `health` is then `unchecked`. Otherwise absent. Since version 0.8. */
+  health_unknown?: boolean;
   /** The reason for the last failed check, while the backend is unhealthy. */
   reason: string | null;
   /** When the backend became unhealthy, in milliseconds since the Unix epoch. Present only while it is unhealthy. */
@@ -426,6 +430,14 @@ export interface Health {
   lacks_peering?: string;
   /** Further information that affects neither `ready` nor `safe_to_lose`. */
   notes: string[];
+}
+
+/** The response of `/healthz/services/{name}`. */
+export interface ServiceHealth {
+  /** True if clients of the service should be sent to this member's site. */
+  serving: boolean;
+  /** Why they should not, or null if they should. */
+  reason: string | null;
 }
 
 /** The body of an error response, on any route. */
@@ -945,6 +957,8 @@ export interface Event {
   text: string;
   /** The figures of a failover, a leave, a partition or a backend's failure that has ended. */
   summary?: EventSummary;
+  /** The site whose problem `site_unreachable`, or its end, explains this event. Displays for people leave the event out if they list that problem's. Since version 0.8. */
+  unreachable_site?: string;
 }
 
 /** The kind of an event. Each kind has its own share of the history, so that many events of one cannot erase another. */

@@ -279,6 +279,10 @@ fn invalid_value_error_names_the_expected_form() {
         9,
         &["admin.listen", "allow_remote"],
     );
+    for (port, words) in [(7980, "choose another port"), (0, "set a fixed port")] {
+        let admin = format!("[admin]\nhealth_listen = \"0.0.0.0:{port}\"\n[forwarder]");
+        assert_error(&single_error("[forwarder]", &admin), 9, &["admin.health_listen", words]);
+    }
     assert_error(
         &single_error("[forwarder]", "[log]\nlevel = \"a=b=c\"\n[forwarder]"),
         9,

@@ -24,7 +24,7 @@ async fn documented_requests() -> Vec<String> {
         .as_object()
         .unwrap()
         .iter()
-        .filter(|(path, _)| !["/healthz", "/livez"].contains(&path.as_str()))
+        .filter(|(path, _)| !["/healthz", "/healthz/services/{name}", "/livez"].contains(&path.as_str()))
     {
         let target = path.replace("{name}", "web").replace("{address}", "10.0.2.21");
         lines.extend(
@@ -60,7 +60,7 @@ async fn every_route_needs_a_token_and_every_action_a_read_write_one() {
 
 #[tokio::test]
 async fn healthz_and_the_page_need_no_token() {
-    for line in ["GET /healthz", "GET /", "GET /page/main.js"] {
+    for line in ["GET /healthz", "GET /healthz/services/web?backends=ignore", "GET /", "GET /page/main.js"] {
         let reply = send(&AccessLevel::ByToken(tokens()), line, &[("accept", "text/html")], "").await;
         assert_eq!(reply.status, 200, "{line}");
     }
@@ -70,6 +70,7 @@ async fn healthz_and_the_page_need_no_token() {
 async fn plain_http_beside_tls_answers_only_the_probes() {
     let plain = health_only_router(Arc::new(Fake { ready: true }));
     assert_eq!(send_to(plain.clone(), "GET /healthz", &[], "").await.status, 200);
+    assert_eq!(send_to(plain.clone(), "GET /healthz/services/web", &[], "").await.status, 503);
     assert_eq!(send_to(plain.clone(), "GET /livez", &[], "").await.status, 204);
     for line in documented_requests().await {
         let reply = send_to(plain.clone(), &line, &[WRITER], "").await;

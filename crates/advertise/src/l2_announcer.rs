@@ -15,6 +15,7 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 
 use phalanx_config::Config;
+use phalanx_host::OwnServers;
 use phalanx_membership::{KeyRing, View};
 use phalanx_netlink::{DiscoveryPacket, Family, Waker};
 use phalanx_status::Problems;
@@ -27,6 +28,7 @@ mod conflict_detection;
 pub(crate) mod hello_frame;
 mod host_settings_check;
 mod member_adjacency;
+mod own_replies;
 mod packets;
 mod protocol;
 mod reply_paths;
@@ -58,13 +60,15 @@ impl L2Announcer {
     pub fn start(
         config: &Config,
         advertiser: &Arc<Advertiser>,
+        own_servers: OwnServers,
         problems: &Problems,
     ) -> anyhow::Result<Option<Self>> {
         if !advertiser.needs_l2_announcer() {
             return Ok(None);
         }
         let state = Arc::<ThreadState>::default();
-        let worker = Worker::open(config, Arc::clone(&state), Arc::clone(advertiser), problems.clone())?;
+        let worker =
+            Worker::open(config, Arc::clone(&state), Arc::clone(advertiser), own_servers, problems.clone())?;
         let waker = worker.waker();
         let thread = std::thread::Builder::new().name("neighbours".to_owned()).spawn(move || worker.run())?;
         Ok(Some(Self { state, waker, thread: Some(thread) }))

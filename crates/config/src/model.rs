@@ -26,6 +26,7 @@ pub(crate) mod server_name;
 pub(crate) mod service_spec;
 pub(crate) mod settings;
 pub(crate) mod settings_digest;
+pub(crate) mod shared_hosts;
 pub(crate) mod site_rules;
 pub(crate) mod site_share;
 pub(crate) mod to_definition;

@@ -54,8 +54,14 @@ impl Interfaces {
 
     /// The MAC addresses that the program accepts as a frame's destination.
     pub(crate) fn macs(&self) -> [u64; MAX_MACS] {
+        self.macs_with(None)
+    }
+
+    /// Like [`Self::macs`], with a further address if there is room for it.
+    pub(crate) fn macs_with(&self, further: Option<[u8; 6]>) -> [u64; MAX_MACS] {
         let mut words = [NO_MAC; MAX_MACS];
-        for (word, [a, b, c, d, e, f]) in words.iter_mut().zip(distinct_macs(&self.all)) {
+        let macs = distinct_macs(&self.all).into_iter().chain(further);
+        for (word, [a, b, c, d, e, f]) in words.iter_mut().zip(macs) {
             *word = u64::from_le_bytes([a, b, c, d, e, f, 0, 0]);
         }
         words

@@ -501,7 +501,7 @@ impl XdpForwarder {
         let caching = self.caching.load(Ordering::Relaxed);
         let egresses = lock(&self.egresses).clone();
         let links = lock(&self.links);
-        let (macs, interfaces) = (links.macs(), links.indexes());
+        let (macs, interfaces) = (links.macs_with(next_hops.own_server_mac), links.indexes());
         drop(links);
         let host = HostState { macs, interfaces, caching, keep_hops, egresses: &egresses };
         writer.write(&self.maps, &mut names, plan, next_hops, host)

@@ -249,6 +249,9 @@ pub struct NextHops {
     pub client_subnets: Vec<IpNet>,
     /// The VIPs whose other ports the host is ready to receive. See [`Plan::shared_vips`].
     pub shared_vips: BTreeSet<IpAddr>,
+    /// The destination MAC address of the requests to this host's own servers with source NAT. They return on a receiving
+    /// interface, and are no frames for another host.
+    pub own_server_mac: Option<[u8; 6]>,
 }
 
 /// The next hop of each [`ecmp_bucket`].

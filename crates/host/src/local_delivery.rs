@@ -6,7 +6,7 @@
 //!  another member, l2 ─────────► eth0 ┘
 //! ```
 //!
-//! `own_backend` has the first path, and `second_mac` the last with XDP. Where no `redirect` applies, as on a backend that
+//! `own_backend` has the first path, and `second_mac` the last with XDP. With source NAT, `reflector` has the way back. Where no `redirect` applies, as on a backend that
 //! is no member, `phx-in` and `phx-decap` receive packets from clients that they do not lead to. The kernel and some servers
 //! assume the opposite, so both are run as a [`DeliveryDevice`], which makes up for that:
 //!
@@ -19,6 +19,7 @@ pub(crate) mod bypass_guard;
 pub(crate) mod interface_settings;
 pub mod own_backend;
 pub(crate) mod redirect;
+pub(crate) mod reflector;
 mod replies;
 pub(crate) mod second_mac;
 

@@ -9,6 +9,7 @@ mod ecmp;
 mod local_backend;
 mod nat_host_check;
 mod obstacle;
+mod own_servers;
 mod probe_schedule;
 mod resolver;
 
@@ -30,6 +31,7 @@ pub use self::ecmp::{RouterStates, Routers};
 use self::local_backend::LocalBackend;
 pub use self::nat_host_check::nat_obstacles;
 pub use self::obstacle::{Obstacle, Role, Unreachable};
+pub use self::own_servers::OwnServers;
 use self::resolver::Resolver;
 use crate::path_mtu::cache::PathMtus;
 use crate::shared_vips::SharedVips;
@@ -61,6 +63,7 @@ pub struct NextHopDriver {
     served_ports: Arc<Mutex<Vec<Ports>>>,
     stop: Arc<AtomicBool>,
     routers: Routers,
+    own_servers: OwnServers,
     waker: Waker,
     thread: Option<JoinHandle<()>>,
 }
@@ -108,13 +111,15 @@ impl NextHopDriver {
         let open_netlink =
             || Netlink::open().context("cannot open a netlink socket for routes and neighbours");
         let arp_limit = Arc::default();
+        let own_servers = OwnServers::default();
         let task = Task {
+            own_servers: own_servers.clone(),
             arp_limit: Arc::clone(&arp_limit),
             monitor,
             routers: routers.clone(),
             local_backend: LocalBackend::start(config, waker.clone())?,
             interfaces: config.forwarder.interfaces.clone(),
-            resolver: Resolver::new(open_netlink()?, Arc::clone(&path_mtus)).with_seeds(config),
+            resolver: Resolver::new(open_netlink()?, Arc::clone(&path_mtus)).with_config(config),
             client_subnets: ClientSubnets::new(open_netlink()?),
             shared_vips: SharedVips::new(
                 open_netlink()?,
@@ -142,6 +147,7 @@ impl NextHopDriver {
             served_ports,
             stop,
             routers,
+            own_servers,
             waker,
             thread: Some(thread),
         })
@@ -183,6 +189,11 @@ impl NextHopDriver {
         self.routers.clone()
     }
 
+    /// Returns the handle that lists the backends on this host.
+    pub fn own_servers(&self) -> OwnServers {
+        self.own_servers.clone()
+    }
+
     /// Returns a handle that wakes the thread, for example after a new path MTU was learned.
     pub fn waker(&self) -> Waker {
         self.waker.clone()
@@ -222,6 +233,7 @@ struct Task {
     routers: Routers,
     resolver: Resolver,
     local_backend: LocalBackend,
+    own_servers: OwnServers,
     /// `forwarder.interfaces`.
     interfaces: Vec<String>,
     client_subnets: ClientSubnets,
@@ -294,11 +306,13 @@ impl Task {
                 self.local_backend.use_second_macs(&destinations, &mut hops.next_hops);
                 hops.next_hops.client_subnets = self.client_subnets.current().to_vec();
                 hops.next_hops.shared_vips = self.shared_vips.current().clone();
+                hops.next_hops.own_server_mac = self.local_backend.own_server_mac(&hops.local);
                 *lock(&self.resolved) = with_sources(&destinations, &hops.next_hops.sources);
                 // No packet may reach this host's server before it takes the path through the firewall.
                 let mut conditions =
                     self.local_backend.update(&*self.forwarder, &destinations, &hops.local, &served_ports);
                 self.forwarder.set_next_hops(hops.next_hops);
+                self.own_servers.set(hops.local.backends);
                 let unexplained = self.unexplained(&hops.unreachable, &lost_members);
                 conditions.extend(obstacle::conditions(&unexplained, hops.reachable));
                 conditions.extend(nat_host_check::conditions(&hops.nat_interfaces, &self.interfaces));

@@ -249,6 +249,9 @@ fn host_warnings(config: &Config) -> Vec<String> {
             "member.route_table: the routes need a TUN device, and /dev/net/tun cannot be opened ({error})"
         ));
     }
+    let hosts = config.shared_hosts().with_own(phalanx_config::System::own_addresses());
+    out.extend(hosts.conflict(&config.services).map(|(field, message)| format!("{field}: {message}")));
+    out.extend(config.services.iter().filter_map(|service| hosts.warning(service)));
     // Skip these warnings if the kernel cannot be queried.
     out.extend(phalanx_advertise::obstacles(config).unwrap_or_default());
     out.extend(phalanx_host::nat_obstacles(config).unwrap_or_default());

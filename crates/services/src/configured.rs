@@ -61,6 +61,8 @@ impl Configured {
         conflicts.extend(make_names_unique(&mut services));
         // Stored services may be from before a change of `owner_site`.
         conflicts.extend(file.site_rules().conflict(&services).map(|(_, why)| why));
+        // An edit is judged only by the file of the member that took it.
+        conflicts.extend(file.shared_hosts().conflict(&services).map(|(_, why)| why));
         Self {
             backends_digest: backends_digest(&services),
             services: Arc::new(services),

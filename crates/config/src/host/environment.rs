@@ -92,6 +92,14 @@ pub struct System {
     kernel: OnceCell<Option<Kernel>>,
 }
 
+impl System {
+    /// Returns this host's addresses, or none if the kernel cannot be queried.
+    pub fn own_addresses() -> Vec<IpAddr> {
+        let addresses = Self::default().network().map(Network::addresses).unwrap_or_default();
+        addresses.into_iter().map(|(address, _)| address).collect()
+    }
+}
+
 impl Environment for System {
     fn interface_exists(&self, name: &str) -> bool {
         let socket = {

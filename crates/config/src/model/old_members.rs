@@ -129,9 +129,15 @@ pub fn unsupported_setting<'a, 's>(
 ) -> Option<String> {
     let members: Vec<_> = members.filter_map(|member| Some((Release::of(member.2)?, member))).collect();
     let oldest = members.iter().map(|(release, _)| *release).min()?;
+    let is_member = |address| members.iter().any(|(_, member)| member.1 == address);
     services.into_iter().find_map(|service| {
+        let mut features: Vec<_> = service.features_by_release().collect();
+        if service.method == Method::Snat && service.backends.iter().any(|backend| is_member(backend.address))
+        {
+            features.push((Release::V0_8, "source NAT to a member's address"));
+        }
         let (releases, settings): (Vec<_>, Vec<_>) =
-            service.features_by_release().filter(|(release, _)| *release > oldest).unzip();
+            features.into_iter().filter(|(release, _)| *release > oldest).unzip();
         let needed = releases.into_iter().max()?;
         let old = members.iter().filter(|(release, _)| *release < needed);
         let old =

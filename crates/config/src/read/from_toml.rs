@@ -171,6 +171,9 @@ fn config(
     if let Some((field, message)) = config.site_rules().conflict(&config.services) {
         source.fail(0, field, Kind::Conflict, message);
     }
+    if let Some((field, message)) = config.shared_hosts().conflict(&config.services) {
+        source.fail(0, field, Kind::Conflict, message);
+    }
     if let Some((field, message)) = config.conflict_with_owner_site() {
         source.fail(
             if field == "member.site" { site_line } else { 0 },

@@ -17,11 +17,11 @@ use anyhow::Context as _;
 use phalanx_forwarder::NextHop;
 use phalanx_netlink::{Netlink, Veth, capture_ipv4, merge_received};
 
-use super::{DeliveryDevice, MTU, PLACEHOLDER_ADDRESS, redirect, second_mac};
+use super::{DeliveryDevice, MTU, PLACEHOLDER_ADDRESS, redirect, reflector, second_mac};
 
 /// The two ends of the veth pair.
 pub(crate) const OUT: &str = "phx-out";
-pub(super) const IN: &str = "phx-in";
+pub(crate) const IN: &str = "phx-in";
 
 /// The kernel's devices that decapsulate IPv4 packets from any sender.
 const FALLBACK_TUNNELS: [&str; 2] = ["tunl0", "ip6tnl0"];
@@ -93,7 +93,10 @@ pub(crate) fn accept_own_checks_from_tunnels(netlink: &mut Netlink) -> phalanx_n
 /// Removes what a member has set up for a backend on its host. Returns true if there was anything.
 pub fn remove() -> bool {
     Netlink::open().is_ok_and(|mut netlink| {
-        remove_pair(&mut netlink) | second_mac::remove(&mut netlink) | redirect::remove(&mut netlink)
+        remove_pair(&mut netlink)
+            | second_mac::remove(&mut netlink)
+            | redirect::remove(&mut netlink)
+            | reflector::remove(&mut netlink)
     })
 }
 

@@ -75,7 +75,7 @@ impl fmt::Display for Obstacle {
             }
             Self::OwnNat => f.write_str(
                 "method nat cannot translate the replies of a server on a member's own host; remove this backend, or use \
-                 method l2, ipip or gue",
+                 method snat, l2, ipip or gue",
             ),
             Self::NoReply(interface) => {
                 write!(f, "no ARP or NDP reply on {interface}")

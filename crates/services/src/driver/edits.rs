@@ -83,6 +83,13 @@ impl<D: Daemon> Replica<D> {
             unfit.or_else(|| file.site_rules().conflict(file.services.iter().chain(&*applied.services)));
         obstacles.extend(unfit.map(|(_, message)| message));
         let before = &self.state.applied.services;
+        let members = view.members.iter().map(|member| member.address.ip());
+        let hosts = file.shared_hosts().with_peers(members).with_own(block_in_place(System::own_addresses));
+        let conflict_of = |applied: &[ServiceSpec]| hosts.conflict(file.services.iter().chain(applied));
+        // A conflict that a reload has caused must not block other edits.
+        let unshareable =
+            conflict_of(&applied.services).filter(|new| Some(new) != conflict_of(before).as_ref());
+        obstacles.extend(unshareable.map(|(_, message)| message));
         let forbidden = allowed_vips::violations(&self.daemon.file().admin, before, &applied.services);
         obstacles.extend(first(forbidden.into_iter()));
         let is_changed =
@@ -94,6 +101,9 @@ impl<D: Daemon> Replica<D> {
         let changed = applied.services.iter().filter(is_changed);
         let of_sites = changed.flat_map(|service| file.site_rules().warnings(service, Some(&sites)));
         warnings.extend(first(of_sites.map(Into::into)));
+        let of_hosts =
+            applied.services.iter().filter(is_changed).filter_map(|service| hosts.warning(service));
+        warnings.extend(first(of_hosts.map(Into::into)));
         obstacles.extend(self.objections(&view, &applied.catalog, &changes).await);
         let is_forcible = obstacles.is_empty();
         let surprises = block_in_place(|| self.surprises(&applied.services));

@@ -33,6 +33,11 @@ impl Selector {
         Self::new(is_ipv6, TCP).with(LD_H_ABS, 2, port.into()).with(LD_W_ABS, 4, sequence)
     }
 
+    /// Selects all TCP segments to a port.
+    pub(crate) fn tcp_to(is_ipv6: bool, port: u16) -> Self {
+        Self::new(is_ipv6, TCP).with(LD_H_ABS, 2, port.into())
+    }
+
     /// Selects the datagrams whose payload starts with `token`.
     pub(crate) fn carrying(self, token: u32) -> Self {
         self.with(LD_W_ABS, 8, token)
@@ -93,6 +98,16 @@ impl Tap {
         self.0.peek(&mut [std::mem::MaybeUninit::uninit()]).is_ok()
     }
 
+    /// Returns the beginnings of the packets that have arrived.
+    pub(crate) fn packets(&self) -> impl Iterator<Item = Vec<u8>> {
+        let read = || {
+            let mut packet = [0; CAPTURE_BYTES];
+            let length = (&self.0).read(&mut packet).ok()?;
+            Some(packet[..length].to_vec())
+        };
+        std::iter::from_fn(read).take(PACKETS_AT_ONCE)
+    }
+
     fn open(domain: Domain, kind: Type, protocol: i32, selector: &Selector) -> io::Result<Self> {
         let socket = Socket::new(domain, kind.nonblocking(), Some(Protocol::from(protocol)))?;
         // Packets arrive unfiltered until a filter is attached, so they are discarded first.
@@ -121,14 +136,6 @@ impl PingReplies {
 
     /// Returns the labels of the replies that have arrived.
     pub(crate) fn receive(&self) -> Vec<Label> {
-        let packets = self.taps.iter().flat_map(|Tap(socket)| {
-            let read = move || {
-                let mut packet = [0; CAPTURE_BYTES];
-                let length = (&*socket).read(&mut packet).ok()?;
-                Some(Label::of_reply(&packet[..length]))
-            };
-            std::iter::from_fn(read).take(PACKETS_AT_ONCE)
-        });
-        packets.flatten().collect()
+        self.taps.iter().flat_map(Tap::packets).filter_map(|packet| Label::of_reply(&packet)).collect()
     }
 }

@@ -1,18 +1,21 @@
 //! Tests that each backend receives this member's packets to its VIPs, and that its replies from them pass.
 //!
 //! A healthy check of the VIP proves that. Other backends get a ping to the VIP through the forwarder, and one to their own
-//! address, which shows whether they answer pings at all.
+//! address, which shows whether they answer pings at all. A backend that passes must also accept a SYN on the service's port.
+
+mod service_port;
 
 use std::collections::{BTreeMap, HashMap};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use phalanx_admin::Subject;
-use phalanx_config::{CheckTarget, source_address};
-use phalanx_flow::BackendId;
+use phalanx_config::{BackendSpec, CheckTarget, Protocol, ServiceSpec, source_address};
+use phalanx_flow::{BackendId, Method};
 use phalanx_forwarder::Forwarder;
 use phalanx_health::{Health, expected_failures, silent_vip_causes};
 use phalanx_netlink::{Lookup, RoutedSender};
 
+use self::service_port::{Answer, Port};
 use crate::Facts;
 use crate::findings::Findings;
 use crate::packets::Label;
@@ -35,6 +38,16 @@ struct Target {
     own_address_answers: bool,
 }
 
+/// A backend of one service, as the findings name it.
+struct Examined {
+    subject: Subject,
+    name: String,
+    /// The index of its port among the probed ones, if it needs a SYN.
+    port: Option<usize>,
+    /// It is the server of a member that does not have the VIP. A hook may start it only then.
+    is_standby: bool,
+}
+
 struct Pings<'a> {
     targets: Vec<Target>,
     member: IpAddr,
@@ -53,6 +66,8 @@ pub(crate) fn check(facts: &Facts, forwarder: &dyn Forwarder, findings: &mut Fin
     let mut targets = Vec::new();
     let mut indexes = BTreeMap::new();
     let mut open = Vec::new();
+    let mut healthy = Vec::new();
+    let mut ports = Vec::new();
     for (service, backend) in facts.backends() {
         let (id, subject) = (service.backend_id(backend), Subject::backend(&service.name, backend.key()));
         let name = format!("backend {} of service {}", backend.label(), service.name);
@@ -68,8 +83,21 @@ pub(crate) fn check(facts: &Facts, forwarder: &dyn Forwarder, findings: &mut Fin
         if facts.unresolved.contains(&backend.address) {
             let remedy = "start its host, or correct the route to it; with l2, no router may be in between";
             findings.fail(subject, format!("this member has no next hop to {name}"), remedy);
-        } else if takes_clients_path && is_passing {
-            findings.pass(subject, format!("{name} passes its health checks"));
+            continue;
+        }
+        let is_unhealthy = check.is_some_and(|check| check.health() == Health::Unhealthy);
+        let is_proven = takes_clients_path && is_passing && checks_own_port(service, backend);
+        let is_standby = service.on_members.is_some() && backend.spare;
+        let mut examined = Examined { subject, name, port: None, is_standby };
+        if !is_unhealthy
+            && !is_proven
+            && let Some(port) = port_to_probe(facts, service, backend)
+        {
+            examined.port = Some(ports.len());
+            ports.push(port);
+        }
+        if takes_clients_path && is_passing {
+            healthy.push(examined);
         } else {
             let index = *indexes.entry((service.address, id)).or_insert_with(|| {
                 targets.push(Target {
@@ -84,14 +112,27 @@ pub(crate) fn check(facts: &Facts, forwarder: &dyn Forwarder, findings: &mut Fin
             });
             let is_expected = expected.contains(&(service.key(), backend.key()));
             let unhealthy = check.filter(|_| !is_expected).and_then(|check| check.reason());
-            open.push((index, subject, name, unhealthy));
+            open.push((index, examined, unhealthy));
         }
     }
     let (count, member) = (targets.len(), facts.config.member.address);
     let (routes, sender, replies) = (Routes::open()?, RoutedSender::open()?, PingReplies::open()?);
     let mut pings = Pings { targets, member, forwarder, routes, sender, replies };
-    let has_result = rounds::run(&mut pings, count);
-    for (index, subject, name, unhealthy) in open {
+    let (has_result, answers) = std::thread::scope(|scope| {
+        let syns = std::thread::Builder::new()
+            .spawn_scoped(scope, || service_port::probe(&ports, member, forwarder))?;
+        let has_result = rounds::run(&mut pings, count);
+        let answers =
+            syns.join().map_err(|_| anyhow::anyhow!("the probes of the ports did not finish"))??;
+        anyhow::Ok((has_result, answers))
+    })?;
+    let answer_of = |examined: &Examined| examined.port.map(|index| (ports[index], answers[index]));
+    for examined in healthy {
+        examined.judge_port("passes its health checks", answer_of(&examined), findings);
+    }
+    for (index, examined, unhealthy) in open {
+        let (subject, name) = (examined.subject.clone(), &examined.name);
+        let answer = answer_of(&examined);
         let target = &pings.targets[index];
         let Target { vip, hides_vip, vip_answers, own_address_answers, backend } = *target;
         match unhealthy {
@@ -113,16 +154,17 @@ pub(crate) fn check(facts: &Facts, forwarder: &dyn Forwarder, findings: &mut Fin
                 format!("{name} fails its health checks: {reason}"),
                 "repair the server, its setup for the VIP, or the path of its replies",
             ),
-            None if vip_answers => findings.pass(subject, format!("{name} answers pings to {vip}")),
+            None if vip_answers => examined.judge_port(&format!("answers pings to {vip}"), answer, findings),
             None if !has_result[index] => findings.untested(subject, format!("{name} was not probed"), NOT_PROBED),
             None if own_address_answers && hides_vip => {
-                findings.pass(subject, format!("{name} answers pings to its own address"));
+                examined.judge_port("answers pings to its own address", answer, findings);
             }
             None if own_address_answers => findings.fail(
                 subject,
                 format!("{name} answers pings to its own address, but not to {vip}"),
                 &silent_vip_causes(backend),
             ),
+            None if matches!(answer, Some((_, Answer::Refused))) => examined.judge_port("replies", answer, findings),
             None => findings.untested(
                 subject,
                 format!(
@@ -134,6 +176,63 @@ pub(crate) fn check(facts: &Facts, forwarder: &dyn Forwarder, findings: &mut Fin
         }
     }
     Ok(())
+}
+
+/// Returns true if the backend's health check connects to the port that its clients reach.
+fn checks_own_port(service: &ServiceSpec, backend: &BackendSpec) -> bool {
+    service.health_of(backend).is_some_and(|health| {
+        health.kind.protocol() == Some(Protocol::Tcp)
+            && health.port_of(backend) == socket_of(service, backend).port()
+    })
+}
+
+/// Returns the destination of the clients' packets on a backend.
+fn socket_of(service: &ServiceSpec, backend: &BackendSpec) -> SocketAddr {
+    if service.method.translates() {
+        SocketAddr::new(backend.address, u16::from_be_bytes(service.backend_id(backend).port))
+    } else {
+        service.socket()
+    }
+}
+
+/// Returns the port of a TCP service that has only one. The check `source_prefix` tries those with source NAT, and
+/// Kubernetes probes its pods itself.
+fn port_to_probe(facts: &Facts, service: &ServiceSpec, backend: &BackendSpec) -> Option<Port> {
+    let has_one_port =
+        service.protocol == Protocol::Tcp && service.port != 0 && service.port == service.last_port;
+    let is_covered = service.method == Method::Snat || facts.kubernetes_vips.contains(&service.address);
+    (has_one_port && !is_covered)
+        .then(|| Port { backend: service.backend_id(backend), socket: socket_of(service, backend) })
+}
+
+impl Examined {
+    /// Adds the finding of a backend whose path works. `evidence` says what has shown that.
+    fn judge_port(&self, evidence: &str, probed: Option<(Port, Answer)>, findings: &mut Findings) {
+        let subject = self.subject.clone();
+        let works = format!("{} {evidence}", self.name);
+        let Some((Port { socket, .. }, answer)) = probed else { return findings.pass(subject, works) };
+        match answer {
+            Answer::Accepted => findings.pass(subject, works),
+            Answer::Refused if self.is_standby => findings.note(
+                subject,
+                format!("{works}, and refuses connections to {socket} while it is on standby"),
+                "check that its server listens on the VIP once its member takes over",
+            ),
+            Answer::Refused => findings.fail(
+                subject,
+                format!("{works}, but refuses connections to {socket}"),
+                "make its server listen on that address and port, and its firewall admit them; for a server that listens \
+                 only on its own address, use method \"snat\"",
+            ),
+            // A firewall may admit the clients and no member.
+            Answer::Silent => findings.untested(
+                subject,
+                format!("{works}, but does not answer a SYN to {socket}"),
+                "let its firewall admit that port, also from the members' addresses",
+            ),
+            Answer::NotProbed => findings.untested(subject, format!("{works}, but its port was not probed"), NOT_PROBED),
+        }
+    }
 }
 
 impl Probes for Pings<'_> {

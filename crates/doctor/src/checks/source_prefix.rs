@@ -1,7 +1,8 @@
 //! Tests that each backend with source NAT can reply to each address of its source prefix.
 //!
-//! The probe is a SYN from a source address, with a record in this member's flow table. The backend's SYN-ACK takes the
-//! path of all replies, and marks the record as answered.
+//! The probe is a SYN from a source address, with a record in this member's flow table. It takes the path of all requests,
+//! which passes this host's firewall if the server is here. The backend's SYN-ACK takes the path of all replies, and marks
+//! the record as answered.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -45,7 +46,6 @@ struct Target<'a> {
 struct Syns<'a> {
     targets: Vec<Target<'a>>,
     forwarder: &'a dyn Forwarder,
-    sender: RoutedSender,
     /// The client port that was tried last. No two probes in progress may share one.
     port: u16,
 }
@@ -63,11 +63,12 @@ pub(crate) fn check(facts: &Facts, forwarder: &dyn Forwarder, findings: &mut Fin
         targets.extend(service.source_addresses().map(target));
     }
     let count = targets.len();
-    let mut syns =
-        Syns { targets, forwarder, sender: RoutedSender::open()?, port: rand::random_range(PORTS) };
+    let mut sender = RoutedSender::open()?;
+    let mut syns = Syns { targets, forwarder, port: rand::random_range(PORTS) };
     let has_result = rounds::run(&mut syns, count);
     for (record, tuple) in syns.targets.iter().flat_map(|target| &target.sent) {
-        let _ = syns.sender.send(&segment(*tuple, 1, tcp_flags::RST));
+        let reset = BareSegment { key: *tuple, sequence: 1, acknowledgment: 0, flags: tcp_flags::RST };
+        let _ = sender.send(&bare_packet(&reset));
         forwarder.remove(&record.key, record.created_at, Duration::ZERO);
     }
     let results: Vec<_> = syns.targets.iter().zip(has_result).collect();
@@ -104,10 +105,6 @@ fn report(results: &[(&Target<'_>, bool)], findings: &mut Findings) {
             "the test needs an active member with a route to the backend, whose address the service allows";
         findings.untested(subject, format!("this member cannot open a connection to {name}"), remedy);
     }
-}
-
-fn segment(key: FlowKey, sequence: u32, flags: u8) -> Vec<u8> {
-    bare_packet(&BareSegment { key, sequence, acknowledgment: 0, flags })
 }
 
 impl Syns<'_> {
@@ -153,7 +150,7 @@ impl Probes for Syns<'_> {
         // A connection that has the source keeps it, and its server ignores a SYN or a RST outside its window.
         self.forwarder.upsert(&[record]);
         // A stored record awaits the answer to sequence number 0.
-        let _ = self.sender.send(&segment(tuple, 0, tcp_flags::SYN));
+        let _ = self.forwarder.probe_server(&record, 0);
         self.targets[index].sent.push((record, tuple));
     }
 

@@ -28,6 +28,8 @@ pub struct ChaosSite {
     pub is_drawn: bool,
     /// Each site forwards on its own, so its connections survive neither its crash nor a change of their route.
     pub has_local_sites: bool,
+    /// The number of members, from the first on, whose hosts also run a backend.
+    pub shared_hosts: u32,
 }
 
 impl ChaosSite {
@@ -39,6 +41,11 @@ impl ChaosSite {
     /// Returns true if chaos may end the member's process.
     const fn may_stop(&self, member: u32) -> bool {
         !self.is_drawn || member > LONG_RUNNING
+    }
+
+    /// Returns true if chaos may take the member's host off the network, which would break a backend's connections.
+    const fn may_disconnect(&self, member: u32) -> bool {
+        member > self.shared_hosts
     }
 
     /// The number of member hosts: one more than the initial members.
@@ -275,9 +282,12 @@ impl Schedule {
         let seconds = |rng: &mut SplitMix64, from: u64, to: u64| Duration::from_millis(rng.between(from, to));
         let enough = self.owners().len() >= MIN_OWNERS;
         let stoppable: Vec<u32> = owners.iter().copied().filter(|id| self.site.may_stop(*id)).collect();
+        let site = self.site;
+        let without_backend =
+            |ids: &[u32]| -> Vec<u32> { ids.iter().copied().filter(|id| site.may_disconnect(*id)).collect() };
         match kind {
             Kind::Kill if enough => self.rng.pick(&stoppable).map(Action::Kill),
-            Kind::Crash if enough => self.rng.pick(&stoppable).map(Action::Crash),
+            Kind::Crash if enough => self.rng.pick(&without_backend(&stoppable)).map(Action::Crash),
             Kind::Restart if enough => self.rng.pick(&stoppable).map(Action::Restart),
             // Longer than `cluster.bootstrap_wait`, after which the member would form a cluster of its own.
             Kind::RestartWith(mistake) if enough => {
@@ -297,7 +307,7 @@ impl Schedule {
                 Some(Action::Pause(id, seconds(&mut self.rng, 200, 6000)))
             }
             Kind::Partition if enough => {
-                let id = self.rng.pick(&owners)?;
+                let id = self.rng.pick(&without_backend(&owners))?;
                 Some(Action::Partition(id, seconds(&mut self.rng, 200, 6000)))
             }
             // Shorter than the time to confirm a member down. The guarantee does not cover a split brain in which both
@@ -365,8 +375,8 @@ impl Schedule {
                 let goes = |id: &u32, number: u32| self.site.site_of(*id) == number;
                 let leaves_enough = |number: &u32| {
                     let left = owners.iter().filter(|id| !goes(id, *number)).count();
-                    let spares =
-                        (1..=self.site.members).any(|id| goes(&id, *number) && !self.site.may_stop(id));
+                    let must_stay = |id| !site.may_stop(id) || !site.may_disconnect(id);
+                    let spares = (1..=site.members).any(|id| goes(&id, *number) && must_stay(id));
                     left < owners.len() && left >= MIN_OWNERS_AFTER_SITE_CRASH && !spares
                 };
                 let sites: Vec<u32> = (1..=self.site.sites).filter(leaves_enough).collect();
@@ -585,7 +595,15 @@ mod tests {
     use super::*;
 
     const fn site(topology: Topology) -> ChaosSite {
-        ChaosSite { topology, sites: 1, members: 4, backends: 3, is_drawn: false, has_local_sites: false }
+        ChaosSite {
+            topology,
+            sites: 1,
+            members: 4,
+            backends: 3,
+            is_drawn: false,
+            has_local_sites: false,
+            shared_hosts: 0,
+        }
     }
 
     fn steps(seed: u64, topology: Topology) -> Vec<Step> {
@@ -602,6 +620,19 @@ mod tests {
             steps(2, Topology::Lan),
             "a different seed must not cancel out a different topology"
         );
+    }
+
+    #[test]
+    fn host_of_a_backend_stays_connected() {
+        for (shared_hosts, first) in [(0, 1), (3, 4)] {
+            let schedule = Schedule::new(1, ChaosSite { shared_hosts, ..site(Topology::Lan) });
+            let disconnected =
+                schedule.take(600).flat_map(|step| step.actions).filter_map(|action| match action {
+                    Action::Crash(id) | Action::Partition(id, _) => Some(id),
+                    _ => None,
+                });
+            assert_eq!(disconnected.min(), Some(first));
+        }
     }
 
     #[test]

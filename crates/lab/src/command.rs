@@ -69,6 +69,10 @@ pub struct LabArgs {
     /// port, and their replies pass the members.
     #[arg(long, value_parser = parse_method, value_name = "l2|ipip|gue|nat|snat")]
     method: Option<Method>,
+    /// Run each initial backend on the host of the member with its number. Implies --method snat. Such a backend's
+    /// connections break with its host, so --chaos neither crashes nor cuts off those hosts.
+    #[arg(long, conflicts_with_all = ["draw", "direct"])]
+    shared_hosts: bool,
     /// Give the service client affinity, connect from 250 addresses, and fail if a client reaches two backends while the
     /// backends are unchanged.
     #[arg(long)]
@@ -281,7 +285,8 @@ impl LabArgs {
             advertisement_interval: self.advertisement_interval,
             forwarder: self.forwarder,
             mixed_forwarders: self.mixed_forwarders,
-            method: self.method,
+            method: self.method.or(self.shared_hosts.then_some(Method::Snat)),
+            shared_hosts: self.shared_hosts,
             affinity: self.affinity,
             members,
             backends: self.backends,

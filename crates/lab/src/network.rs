@@ -96,7 +96,7 @@ impl WorldOptions {
 }
 
 /// A member's or backend's host.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Host {
     /// The host's number, starting at 1.
     pub number: u32,
@@ -314,6 +314,12 @@ impl World {
         builder.client_lan(members)?;
         passes.append(&mut builder.passes);
         Ok(SiteNamespaces { client, router })
+    }
+
+    /// Moves a backend to a member's host. Both are given by their numbers, and the backend must need no VIP.
+    pub fn share_host(&mut self, backend: u32, member: u32) {
+        self.backends[backend as usize - 1] =
+            Host { number: backend, ..self.members[member as usize - 1].clone() };
     }
 
     /// The routers of all sites.

@@ -59,6 +59,8 @@ pub struct LabOptions {
     pub mixed_forwarders: bool,
     /// The forwarding method to backends. `None` means `l2` on a single segment and `ipip` otherwise.
     pub method: Option<Method>,
+    /// Runs each initial backend on the host of the initial member with its number, if there is one. Needs `snat`.
+    pub shared_hosts: bool,
     /// Gives the service client affinity and the clients many addresses, and verifies that each keeps its backend.
     pub affinity: bool,
     /// Members at the start, 1 to 99.
@@ -156,6 +158,7 @@ impl Default for LabOptions {
             forwarder: ForwarderKind::Rawsock,
             mixed_forwarders: false,
             method: None,
+            shared_hosts: false,
             affinity: false,
             members: 3,
             backends: 3,
@@ -203,6 +206,11 @@ impl LabOptions {
     /// The forwarding method to backends.
     pub fn method(&self) -> Method {
         self.method.unwrap_or(if self.is_routed() { Method::IpIp } else { Method::L2 })
+    }
+
+    /// The number of members, from the first on, whose hosts also run a backend.
+    pub(crate) fn shared_host_count(&self) -> u32 {
+        if self.shared_hosts { self.members.min(self.backends) } else { 0 }
     }
 
     /// The methods of all services.
@@ -268,6 +276,11 @@ impl LabOptions {
         ensure!(
             !self.mixed_forwarders || self.forwarder.is_in_kernel(),
             "--mixed-forwarders needs --forwarder xdp or tc"
+        );
+        ensure!(
+            !self.shared_hosts
+                || self.method() == Method::Snat && self.upgrade_from.is_none() && !self.checks_problems,
+            "--shared-hosts needs method snat, and works neither with --upgrade-from nor with a check of the members' problems"
         );
         ensure!(!(self.uses_nat() && self.direct), "method nat needs members to translate the addresses");
         ensure!(

@@ -167,6 +167,9 @@ impl Lab {
             nat: options.uses_nat(),
             source_nat: options.method == Some(Method::Snat),
         })?;
+        for number in 1..=options.shared_host_count() {
+            world.share_host(number, number);
+        }
         if options.forwarder == ForwarderKind::Tc {
             for id in
                 (1..=world.members.len() as u32).filter(|id| options.forwarder_of(*id) == ForwarderKind::Xdp)

@@ -62,6 +62,7 @@ impl Lab {
             backends: options.backends,
             is_drawn: !options.drawn.is_empty(),
             has_local_sites: options.has_local_sites(),
+            shared_hosts: options.shared_host_count(),
         }
     }
 

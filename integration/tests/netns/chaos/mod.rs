@@ -62,6 +62,20 @@ fn chaos_with_both_forwarders_source_nat_and_least_connections_breaks_nothing() 
     });
 }
 
+#[test]
+fn chaos_with_backends_on_the_members_breaks_nothing() {
+    breaks_nothing(LabOptions { method: Some(Method::Snat), shared_hosts: true, ..chaos(Topology::Lan) });
+}
+
+#[test]
+fn chaos_at_local_sites_with_backends_on_the_members_breaks_nothing() {
+    breaks_nothing(LabOptions {
+        method: Some(Method::Snat),
+        shared_hosts: true,
+        ..local_sites(Topology::Bgp)
+    });
+}
+
 fn local_sites(topology: Topology) -> LabOptions {
     LabOptions { sites: 2, owner_site: OwnerSite::Local, ..chaos(topology) }
 }

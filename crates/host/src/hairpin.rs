@@ -6,7 +6,7 @@
 //! A forwarder sees only received frames, and a switch never returns a frame to its sender. The kernel removes the
 //! device and its routes however the process ends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd as _, BorrowedFd};
 
@@ -20,8 +20,8 @@ const DEVICE: &str = "phx-vip%d";
 /// `RT_TABLE_LOCAL`. Unlike the main table, routing daemons do not import it, and unlike any other, it needs no rule,
 /// which would outlive the process.
 const LOCAL_TABLE: u32 = 255;
-/// The MTU of a new TUN device.
-const PACKET_BYTES: usize = 1500;
+/// The largest jumbo frame. A routed packet has at most the 1,500 bytes of a new TUN device.
+const PACKET_BYTES: usize = 9216;
 /// The most packets relayed per call, so that ARP requests do not wait.
 const PACKETS_AT_ONCE: usize = 64;
 
@@ -34,6 +34,8 @@ pub struct Hairpin {
     device: Option<Device>,
     /// The routed VIPs, each with its source address.
     routes: BTreeMap<IpAddr, IpAddr>,
+    /// The addresses whose packets a filter sends through the device.
+    diverted: BTreeSet<IpAddr>,
     has_failed: bool,
 }
 
@@ -52,7 +54,14 @@ impl Hairpin {
 
     /// Creates a hairpin for any VIPs, with its routes in a table of their own.
     pub(crate) const fn in_table(hand_off: SocketAddr, table: u32) -> Self {
-        Self { hand_off, table, device: None, routes: BTreeMap::new(), has_failed: false }
+        Self {
+            hand_off,
+            table,
+            device: None,
+            routes: BTreeMap::new(),
+            diverted: BTreeSet::new(),
+            has_failed: false,
+        }
     }
 
     /// Returns true if the last change of the routes has failed.
@@ -79,6 +88,16 @@ impl Hairpin {
         self.has_failed = result.is_err();
     }
 
+    /// Also relays the packets to these addresses, which have no route to the device. Returns its index, if there are any.
+    pub fn set_diverted(
+        &mut self,
+        netlink: &mut Netlink,
+        addresses: BTreeSet<IpAddr>,
+    ) -> anyhow::Result<Option<u32>> {
+        self.diverted = addresses;
+        if self.diverted.is_empty() { Ok(None) } else { self.device_index(netlink).map(Some) }
+    }
+
     /// Hands the host's packets to the forwarder. `cookie` authenticates hand-offs.
     pub fn relay(&mut self, cookie: u64) {
         let Some(device) = &self.device else { return };
@@ -92,7 +111,8 @@ impl Hairpin {
                 Err(_) => return *self = Self::in_table(self.hand_off, self.table),
             };
             // The kernel also sends router solicitations and multicast reports through the device.
-            let Some(vip) = destination(&packet[..length]).filter(|vip| self.routes.contains_key(vip)) else {
+            let is_wanted = |vip: &IpAddr| self.routes.contains_key(vip) || self.diverted.contains(vip);
+            let Some(vip) = destination(&packet[..length]).filter(is_wanted) else {
                 continue;
             };
             // A connection from the VIP itself began without the hairpin, so it belongs to this host's server.
@@ -108,15 +128,20 @@ impl Hairpin {
         }
     }
 
+    /// Opens the device if necessary.
+    fn device_index(&mut self, netlink: &mut Netlink) -> anyhow::Result<u32> {
+        Ok(match &self.device {
+            Some(device) => device.index,
+            None => self.device.insert(Device::open(netlink, self.hand_off.ip())?).index,
+        })
+    }
+
     fn change_routes(
         &mut self,
         netlink: &mut Netlink,
         wanted: &BTreeMap<IpAddr, IpAddr>,
     ) -> anyhow::Result<()> {
-        let index = match &self.device {
-            Some(device) => device.index,
-            None => self.device.insert(Device::open(netlink, self.hand_off.ip())?).index,
-        };
+        let index = self.device_index(netlink)?;
         let table = self.table;
         let route = |vip: IpAddr| Route {
             table,

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use phalanx_config::{Config, ForwarderKind};
-use phalanx_host::{OwnServers, Reflector};
+use phalanx_host::{Hairpin, OwnServers, Reflector};
 use phalanx_netlink::Netlink;
 use phalanx_status::{Code, Reporter, Severity, condition};
 
@@ -15,7 +15,7 @@ use super::vip_interfaces::Segment;
 pub(super) struct OwnReplies {
     reflector: Reflector,
     servers: OwnServers,
-    /// XDP would not see the returned frames.
+    /// XDP would not see returned frames, so they pass the hairpin.
     has_xdp: bool,
     reporter: Reporter,
 }
@@ -30,22 +30,30 @@ impl OwnReplies {
         }
     }
 
-    /// Returns true if the host needs neither a peer nor the hairpin to reach `address`.
+    /// Returns true if the host needs neither a peer nor a route to the hairpin to reach `address`.
     pub(super) fn covers(&self, address: IpAddr) -> bool {
         self.reflector.reflects(address)
     }
 
-    /// Sets the source addresses that this member holds. Call it every second.
+    /// Sets the source addresses that this member holds, and its addresses that are `alone`: no peer answers this host's
+    /// requests for them. Call it every second.
     pub(super) fn update<'a>(
         &mut self,
         netlink: &mut Netlink,
-        held: impl Iterator<Item = (IpAddr, &'a Segment)>,
+        hairpin: &mut Hairpin,
+        sources: impl Iterator<Item = (IpAddr, &'a Segment)>,
+        alone: impl Iterator<Item = (IpAddr, &'a Segment)>,
     ) {
         let mut wanted = BTreeMap::new();
-        if !self.has_xdp && self.servers.has_source_nat() {
-            wanted.extend(held.map(|(address, segment)| (address, (segment.index, segment.mac))));
+        if self.servers.has_source_nat() {
+            // With XDP, a peer is faster than the hairpin. A route to the hairpin would make a strict reverse path filter
+            // drop the packets from that address, so the VIPs of the last machine get an entry too.
+            let needed = sources.filter(|_| !self.has_xdp).chain(alone);
+            wanted.extend(needed.map(|(address, segment)| (address, (segment.index, segment.mac))));
         }
-        let failure = self.reflector.update(netlink, &wanted).err().map(|error| {
+        let diverted = wanted.keys().copied().filter(|_| self.has_xdp).collect();
+        let device = hairpin.set_diverted(netlink, diverted);
+        let failure = device.and_then(|device| self.reflector.update(netlink, &wanted, device)).err().map(|error| {
             let detail = format!(
                 "the replies of this host's own servers need a peer, or take a slow path that a strict rp_filter blocks: \
                  {error:#}; load the kernel modules cls_bpf and act_mirred, and use the qdisc clsact"
@@ -53,5 +61,11 @@ impl OwnReplies {
             condition!(Code::HostSetup, Severity::Warning, "local delivery is incomplete", detail)
         });
         self.reporter.report(Instant::now(), failure);
+    }
+
+    /// Removes the entries and filters.
+    pub(super) fn clear(&mut self, netlink: &mut Netlink) {
+        // Only additions can fail.
+        let _ = self.reflector.update(netlink, &BTreeMap::new(), None);
     }
 }

@@ -85,8 +85,8 @@ impl SharedHosts<'_> {
         }
         let backend = self.own_backend(service)?;
         Some(format!(
-            "service {}: XDP does not see the replies of backend {backend} on this host, so a member without peers relays \
-             them slowly, and not at all behind a firewall that tests the reverse path: set forwarder.kind = \"tc\"",
+            "service {}: XDP does not see the replies of backend {backend} on this host, so they pass a peer, or without one \
+             the daemon, which is slow: set forwarder.kind = \"tc\"",
             service.name
         ))
     }

@@ -28,11 +28,8 @@ const FOR_OWN_PACKETS: [Setting; 2] = [
     // The packets of this host's own connections and health checks arrive from its address, and replies from a VIP.
     Setting { name: "accept_local", is_right: |value| value != 0, set: Netlink::set_accept_local },
     // Strict mode drops a packet from a local address in spite of `accept_local`.
-    LOOSE_REVERSE_PATH,
+    Setting { name: "rp_filter", is_right: |value| value != 1, set: Netlink::set_loose_reverse_path },
 ];
-
-const LOOSE_REVERSE_PATH: Setting =
-    Setting { name: "rp_filter", is_right: |value| value != 1, set: Netlink::set_loose_reverse_path };
 
 /// The previous value of each changed setting, by its path.
 #[derive(Debug, Default)]
@@ -54,20 +51,11 @@ impl InterfaceSettings {
         self.change(netlink, link, FOR_OWN_PACKETS)
     }
 
-    /// Makes the interface accept packets from addresses that the host routes elsewhere.
-    pub(crate) fn accept_any_path(
-        &mut self,
-        netlink: &mut Netlink,
-        link: &Link,
-    ) -> phalanx_netlink::Result<()> {
-        self.change(netlink, link, [LOOSE_REVERSE_PATH])
-    }
-
     fn change(
         &mut self,
         netlink: &mut Netlink,
         link: &Link,
-        settings: impl IntoIterator<Item = Setting>,
+        settings: [Setting; 2],
     ) -> phalanx_netlink::Result<()> {
         for Setting { name, is_right, set } in settings {
             let path = |interface: &str| format!("/proc/sys/net/ipv4/conf/{interface}/{name}");

@@ -4,7 +4,8 @@
 //!   server ─► neighbour entry with the interface's own MAC address ─► tc egress ─► the same interface's ingress
 //! ```
 //! A switch never returns a frame to its sender, so a filter does. No route changes, and the entries are ordinary ones:
-//! the next holder's announcement replaces them, however this process has ended. XDP does not see these frames.
+//! the next holder's announcement replaces them, however this process has ended. XDP would not see a returned frame, so
+//! the filter can pass it to the hairpin's device instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,6 +26,8 @@ pub struct Reflector {
     handle: u32,
     /// The interfaces that have a filter.
     filters: BTreeSet<Interface>,
+    /// The device to which those filters pass the packets, if they do not return them.
+    device: Option<u32>,
     /// The addresses whose packets are returned.
     entries: BTreeMap<IpAddr, Interface>,
 }
@@ -35,6 +38,7 @@ impl Reflector {
         Self {
             handle: u32::from(hand_off_port) << 16 | 1,
             filters: BTreeSet::new(),
+            device: None,
             entries: BTreeMap::new(),
         }
     }
@@ -44,17 +48,18 @@ impl Reflector {
         self.entries.contains_key(&address)
     }
 
-    /// Returns the packets to the `wanted` addresses, and no others. Call it every second, because entries age and other
-    /// programs remove filters. An error leaves the addresses of the other interfaces in force.
+    /// Returns the packets to the `wanted` addresses, and no others, or sends them through `device`. Call it every second,
+    /// because entries age and other programs remove filters. An error leaves the other interfaces' addresses in force.
     pub fn update(
         &mut self,
         netlink: &mut Netlink,
         wanted: &BTreeMap<IpAddr, Interface>,
+        device: Option<u32>,
     ) -> anyhow::Result<()> {
         let mut result = Ok(());
         let mut filters = BTreeSet::new();
         for interface in wanted.values().copied().collect::<BTreeSet<_>>() {
-            match self.ensure_filter(netlink, interface) {
+            match self.ensure_filter(netlink, interface, device) {
                 Ok(()) => _ = filters.insert(interface),
                 Err(error) => result = Err(error),
             }
@@ -78,20 +83,31 @@ impl Reflector {
             }
         }
         self.filters = filters;
+        self.device = device;
         self.entries = entries;
         result
     }
 
-    fn ensure_filter(&self, netlink: &mut Netlink, (index, mac): Interface) -> anyhow::Result<()> {
+    fn ensure_filter(
+        &self,
+        netlink: &mut Netlink,
+        (index, mac): Interface,
+        device: Option<u32>,
+    ) -> anyhow::Result<()> {
         let filter = BpfFilter { index, priority: PRIORITY, handle: self.handle, program: to_itself(mac) };
         let is_ours = |found: &Filter| {
             found.priority == PRIORITY
                 && found.handle == self.handle
                 && found.program.as_ref() == Some(&filter.program)
         };
-        if !netlink.filters_on_egress(index)?.iter().any(is_ours) {
+        // A killed daemon's filter may lead to a device that is gone.
+        let is_current = self.device == device && self.filters.contains(&(index, mac));
+        if !is_current || !netlink.filters_on_egress(index)?.iter().any(is_ours) {
             netlink.ensure_clsact(index)?;
-            netlink.replace_redirect_filter_on_egress(&filter, index)?;
+            match device {
+                Some(device) => netlink.replace_diverting_filter(&filter, device)?,
+                None => netlink.replace_redirect_filter_on_egress(&filter, index)?,
+            }
         }
         // The qdisc `ingress` takes the place of `clsact`, and attaches every filter to the ingress (`ingress_find` in
         // net/sched/sch_ingress.c).

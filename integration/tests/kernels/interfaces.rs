@@ -57,6 +57,65 @@ fn tc_turns_lro_off_on_the_nics_below_its_interface() {
     turns_lro_off("tc");
 }
 
+#[test]
+fn rawsock_gets_the_replies_of_its_own_server() {
+    gets_own_replies("rawsock");
+}
+
+#[test]
+fn tc_gets_the_replies_of_its_own_server() {
+    gets_own_replies("tc");
+}
+
+#[test]
+fn xdp_gets_the_replies_of_its_own_server() {
+    gets_own_replies("xdp");
+}
+
+/// A lone member holds all source addresses, so only the egress filter brings it its own server's replies. The strict
+/// reverse path filter blocks a route to the hairpin.
+fn gets_own_replies(forwarder: &str) {
+    const FAMILIES: [[&str; 3]; 2] =
+        [["10.9.1.100", "10.9.1.224/29", "10.9.1.11"], ["fd09:1::100", "fd09:1::e0/125", "fd09:1::11"]];
+    let site = GuestSite::new();
+    site.member.sysctl(&[("net/ipv4/conf/all/rp_filter", "1")]);
+    let _server = site.member.serve();
+    let services = FAMILIES.map(|[vip, source, own]| {
+        unchecked_service(vip, &[own]).replace("\"l2\"", &format!("\"snat\"\nsource = \"{source}\""))
+    });
+    let expect_replies = |kind: &str| {
+        println!("{kind}");
+        for [vip, ..] in FAMILIES {
+            within(60, &format!("a connection to {vip}"), || site.client.upload(vip, 1, 1).is_ok());
+            site.client.upload(vip, 100_000, 20).unwrap_or_else(|error| panic!("upload to {vip}: {error}"));
+        }
+        within(10, "the host maps each source address and VIP to itself", || {
+            let entries = site.member.ip(&format!("neighbour show dev {UPLINK}"));
+            entries.matches(&mac(&site.member, UPLINK).to_string()).count() == 18
+        });
+        disconnect(&site);
+    };
+
+    bond(&site, UPLINK, "active-backup", 2);
+    connect(&site);
+    let config =
+        site.config(&format!("{MEMBER}\nanswer_arp = true"), forwarder, &[UPLINK], &services.concat());
+    let _member = site.start(&site.member, &config);
+    expect_replies("active-backup");
+
+    bond(&site, UPLINK, "balance-alb", 2);
+    connect(&site);
+    expect_replies("balance-alb");
+
+    vlan(&site);
+    connect(&site);
+    expect_replies("VLAN");
+
+    bridge(&site);
+    connect(&site);
+    expect_replies("bridge");
+}
+
 fn turns_lro_off(forwarder: &str) {
     let site = GuestSite::new();
     let _cards = Cards::take(&site, &site.member, VMXNET3, "nic");
@@ -114,17 +173,13 @@ fn every_kind(forwarder: &str) -> (GuestSite, Daemon) {
     balance_alb(&site, &member);
 
     println!("VLAN");
-    cable((&site.member, "port0"), (&site.router, "trunk"), MTU);
-    site.member.ip(&format!("link set port0 up\nlink add {UPLINK} link port0 type vlan id 5"));
-    site.router
-        .ip("link set trunk up\nlink add tagged link trunk type vlan id 5\nlink set tagged master br0 up");
+    vlan(&site);
     connect(&site);
     expect_forwarding(&site, &member);
     disconnect(&site);
 
     println!("bridge");
-    site.plug(&site.member, "port0", "peer0");
-    site.member.ip(&format!("link add {UPLINK} type bridge\nlink set port0 master {UPLINK} up"));
+    bridge(&site);
     connect(&site);
     expect_forwarding(&site, &member);
     disconnect(&site);
@@ -186,6 +241,20 @@ fn bond(site: &GuestSite, name: &str, mode: &str, ports: u8) {
         commands += &format!("\nlink set port{port} master {name}");
     }
     site.member.ip(&commands);
+}
+
+/// Creates the uplink as a VLAN.
+fn vlan(site: &GuestSite) {
+    cable((&site.member, "port0"), (&site.router, "trunk"), MTU);
+    site.member.ip(&format!("link set port0 up\nlink add {UPLINK} link port0 type vlan id 5"));
+    site.router
+        .ip("link set trunk up\nlink add tagged link trunk type vlan id 5\nlink set tagged master br0 up");
+}
+
+/// Creates the uplink as a bridge with one port.
+fn bridge(site: &GuestSite) {
+    site.plug(&site.member, "port0", "peer0");
+    site.member.ip(&format!("link add {UPLINK} type bridge\nlink set port0 master {UPLINK} up"));
 }
 
 /// Gives the uplink the member's addresses, and makes the router forget the previous one.

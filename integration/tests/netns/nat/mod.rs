@@ -9,6 +9,7 @@ mod host_traffic;
 pub(crate) mod network;
 mod pgbench;
 mod server_replies;
+mod shared_hosts;
 mod source_nat;
 mod source_nat_servers;
 mod translation;

@@ -1,0 +1,403 @@
+//! Method `snat` with servers on the members' own hosts, which listen only on their own addresses.
+
+mod patroni;
+
+use std::net::{IpAddr, SocketAddr};
+use std::process::Command;
+use std::time::Duration;
+
+use phalanx::lab::member::HASH_SEED;
+use phalanx::lab::metrics;
+use phalanx::lab::netns::Netns;
+use phalanx_flow::encap::hand_off_overhead;
+use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::{
+    Daemons, SOON, SiteDirectory, forwarder, nft, output, program, stdout_of, text, until,
+};
+use serde_json::Value;
+
+use super::echo::{Connection, Server};
+use super::network::{FAMILIES, Family, Network, ip};
+use super::{NatSite, web_backends, web_services};
+
+const PORT: u16 = 5000;
+const SERVER_PORT: u16 = 5432;
+/// The number of a host that is no member.
+const APART: u8 = 21;
+/// Enough for hundreds of full segments.
+const BULK: usize = 500_000;
+/// With this many connections to a server, each member owns some, but for a chance of one in a thousand.
+const EACH: usize = 12;
+
+/// Tests the reverse path, and admits the server's port only from the prefixes and only on `eth0`.
+const FIREWALL: &str = "table inet strict {
+    chain paths { type filter hook prerouting priority 10; tcp dport 5432 iifname != lo fib saddr . iif oif missing drop; }
+    chain input {
+        type filter hook input priority 0;
+        iifname eth0 ip saddr 10.0.1.224/29 accept
+        iifname eth0 ip6 saddr fd00:1::e0/125 accept
+        tcp dport 5432 drop
+    }
+}";
+
+/// Members on one LAN, with strict reverse path filters.
+struct Machines {
+    daemons: Daemons,
+    network: Network,
+}
+
+impl Machines {
+    fn new(count: u32) -> Self {
+        let network = Network::build(count);
+        let daemons =
+            Daemons::new(network.members.clone(), &program(), SiteDirectory::temporary().with_pins());
+        Self { daemons, network }
+    }
+
+    fn host(&self, id: u32) -> &Netns {
+        &self.network.members[id as usize - 1]
+    }
+
+    /// Starts an echo server on each machine, in both families.
+    fn serve(&self) -> Vec<Server> {
+        let sockets = self.daemons.ids().flat_map(|id| FAMILIES.map(|family| (id, server(family, id))));
+        sockets.map(|(id, socket)| Server::start(self.host(id), socket)).collect()
+    }
+
+    fn start(&mut self, services: &str) {
+        let seeds: Vec<String> = self.daemons.ids().map(|id| Family::V4.member(id).to_string()).collect();
+        for id in self.daemons.ids() {
+            let text = format!(
+                "[member]\nid = {id}\nseeds = {seeds:?}\nanswer_arp = true\n\
+                 [cluster]\nname = \"shared\"\nkey_file = \"cluster.key\"\nhash_seed = \"{HASH_SEED}\"\n\
+                 [forwarder]\nkind = \"{}\"\nmax_flows = 4096\npin_dir = \"{}\"\n\
+                 [admin]\nlisten = \"{}\"\n{services}",
+                forwarder().as_str(),
+                self.daemons.directory.pin_dir(id).display(),
+                metrics::ADMIN,
+            );
+            let member = self.daemons.member(id);
+            member.configure(&member.with_state_dir(&member.with_socket(&text))).unwrap();
+            self.daemons.spawn(id);
+        }
+        self.daemons.until_settled();
+    }
+
+    fn set_port(&self, id: u32, state: &str) {
+        ip(&self.network.switch, &format!("link set port1-{} {state}", 10 + id));
+    }
+
+    fn cut_power(&mut self, id: u32) {
+        self.set_port(id, "down");
+        self.daemons.kill(id);
+        self.daemons.detach(id);
+    }
+
+    /// Counts the addresses that a machine maps to its own MAC address.
+    fn reflected(&self, id: u32) -> usize {
+        let mac = self.host(id).netlink().unwrap().link("eth0").unwrap().mac.unwrap();
+        ip(self.host(id), "neighbour show dev eth0").matches(&mac.to_string()).count()
+    }
+
+    fn has_egress_filter(&self, id: u32) -> bool {
+        stdout_of(self.host(id), Command::new("tc").args(["filter", "show", "dev", "eth0", "egress"]))
+            .contains("mirred")
+    }
+
+    /// Waits until the machines together return the replies to all source addresses.
+    fn until_reflected(&self, ids: &[u32]) {
+        // With XDP, a peer takes them.
+        if forwarder() != ForwarderKind::Xdp || ids.len() == 1 {
+            until("each source address has an entry", || {
+                ids.iter().map(|id| self.reflected(*id)).sum::<usize>() >= 16
+            });
+        }
+    }
+}
+
+fn server(family: Family, id: u32) -> SocketAddr {
+    (family.member(id), SERVER_PORT).into()
+}
+
+fn vip(family: Family) -> SocketAddr {
+    (family.vip(), PORT).into()
+}
+
+/// Renders the service of each family, with the hosts of these numbers as its backends.
+fn services(hosts: &[u8], lines: &str) -> String {
+    let service = |family: Family| {
+        let backend =
+            |host: &u8| format!("{{ address = \"{}\", port = {SERVER_PORT} }}", family.address(1, *host));
+        format!(
+            "[[service]]\nname = \"db{}\"\naddress = \"{}\"\nport = {PORT}\nmethod = \"snat\"\nsource = \"{}/{}\"\n\
+             backend = [{}]\n{lines}\n",
+            if family == Family::V4 { 4 } else { 6 },
+            family.vip(),
+            family.address(1, 224),
+            if family == Family::V4 { 29 } else { 125 },
+            hosts.iter().map(backend).collect::<Vec<_>>().join(", "),
+        )
+    };
+    FAMILIES.map(service).concat()
+}
+
+/// Renders a service with `backends = "members"`, whose VIP has this number.
+fn on_members(method: &str, number: u8, lines: &str) -> String {
+    format!(
+        "[[service]]\nname = \"{method}\"\naddress = \"10.0.1.{number}\"\nport = 80\nmethod = \"{method}\"\n\
+         backends = \"members\"\n{lines}\n"
+    )
+}
+
+/// Opens [`EACH`] connections in each family to the server of the host with this number.
+fn open_to(client: &Netns, host: u8) -> Vec<Connection> {
+    let mut connections = Vec::new();
+    for family in FAMILIES {
+        let wanted = connections.len() + EACH;
+        for _ in 0..40 * EACH {
+            let (connection, _) = Connection::connect(client, vip(family));
+            if connection.backend.ip() == family.address(1, host) {
+                connections.push(connection);
+            }
+            if connections.len() == wanted {
+                break;
+            }
+        }
+        assert_eq!(connections.len(), wanted, "connections to host {host}");
+    }
+    connections
+}
+
+fn assert_alive(connections: &[Connection], length: usize, what: &str) {
+    connections.iter().for_each(|connection| connection.assert_echoes(length, what));
+}
+
+/// Runs `phalanx doctor`, and returns the details of a check's findings with this outcome.
+fn findings(daemons: &Daemons, check: &str, outcome: &str) -> Vec<String> {
+    let report: Value =
+        serde_json::from_slice(&daemons.command(1, &["doctor", "--json"]).output().unwrap().stdout).unwrap();
+    let check =
+        report["checks"].as_array().unwrap().iter().find(|one| one["name"] == check).expect("the check");
+    let findings =
+        check["findings"].as_array().unwrap().iter().filter(|finding| finding["outcome"] == outcome);
+    findings.map(|finding| finding["detail"].as_str().unwrap().to_owned()).collect()
+}
+
+#[test]
+fn clients_everywhere_pass_strict_firewalls() {
+    let mut site = Machines::new(2);
+    let apart = site.network.add_host(APART);
+    let _servers = site.serve();
+    let _apart = FAMILIES.map(|family| Server::start(&apart, (family.address(1, APART), SERVER_PORT).into()));
+    site.daemons.ids().for_each(|id| drop(nft(site.host(id), FIREWALL)));
+    site.start(&services(&[11, 12, APART], ""));
+    site.until_reflected(&[1, 2]);
+
+    let other_host =
+        || site.daemons.ids().map(|id| site.daemons.metric(id, "phalanx_other_host_total", "")).sum::<f64>();
+    let before = other_host();
+    for client in [&site.network.client, site.host(1), site.host(2)] {
+        for host in [11, 12, APART] {
+            assert_alive(&open_to(client, host), 20_000, client.name());
+        }
+    }
+    // The switch floods a few frames. Each of the 144 connections to a machine would add several more.
+    assert!(other_host() - before < 50.0, "{} frames count as another host's", other_host() - before);
+
+    let setting = |name: &str| {
+        let path = format!("/proc/sys/net/ipv4/conf/eth0/{name}");
+        site.host(1).enter(|| std::fs::read_to_string(&path)).unwrap().unwrap()
+    };
+    assert_eq!(setting("accept_local"), "0\n");
+    assert_ne!(setting("rp_filter"), "2\n");
+}
+
+#[test]
+fn connections_survive_the_daemon_beside_their_server() {
+    let mut site = Machines::new(2);
+    let _servers = site.serve();
+    site.start(&services(&[11], "health = { kind = \"tcp\", on_failure = \"reset\" }"));
+    let mut connections = open_to(&site.network.client, 11);
+    connections.extend(open_to(site.host(1), 11));
+
+    site.daemons.member_mut(1).leave().unwrap();
+    until("the member has left", || {
+        assert_alive(&connections, 100, "the member leaves");
+        site.daemons.has_left(1)
+    });
+    assert_eq!((site.reflected(1), site.has_egress_filter(1)), (0, false));
+    connections.extend(open_to(&site.network.client, 11));
+    site.daemons.spawn(1);
+    site.daemons.until_settled();
+    until("the member has entries", || site.reflected(1) > 0 || forwarder() == ForwarderKind::Xdp);
+    assert_eq!(site.reflected(2), 0, "a host without a server");
+    assert_alive(&connections, 100, "the member has joined");
+
+    site.daemons.kill(1);
+    until("the peer's announcements replace the entries", || {
+        assert_alive(&connections, 100, "the member is killed");
+        site.reflected(1) == 0
+    });
+    connections.extend(open_to(&site.network.client, 11));
+    assert_alive(&connections, 100, "the member is gone");
+}
+
+#[test]
+fn last_machine_serves_alone() {
+    let mut site = Machines::new(2);
+    let _servers = site.serve();
+    nft(site.host(1), FIREWALL);
+    site.start(&services(&[11], ""));
+    let connections = open_to(&site.network.client, 11);
+    site.cut_power(2);
+    assert_alive(&connections, 100, "the other machine has lost power");
+    site.until_reflected(&[1]);
+    let punted = || {
+        let (_, text) = site.daemons.get(1, "/metrics").unwrap();
+        metrics::samples(&text)
+            .filter(|(name, _)| name.starts_with("phalanx_punted_total"))
+            .map(|(_, count)| count)
+            .sum::<f64>()
+    };
+    let before = punted();
+    assert_alive(&connections, BULK, "one machine is left");
+    let passed = punted() - before;
+    assert!(passed < 100.0 || forwarder() == ForwarderKind::Xdp, "{passed} packets have passed the daemon");
+
+    assert_alive(&open_to(site.host(1), 11), 20_000, "a program on the last machine");
+
+    // Negative control: this qdisc has no egress, and the firewall blocks a route to the hairpin.
+    let tc = |arguments: &str| {
+        output(site.host(1), Command::new("tc").args(arguments.split(' '))).status.success()
+    };
+    until("the qdisc is replaced", || tc("qdisc del dev eth0 clsact") && tc("qdisc add dev eth0 ingress"));
+    until("the member reports it", || {
+        text(&site.daemons.phalanx(1, &["problems"]).stdout).contains("qdisc ingress")
+    });
+    let is_accepted = || site.network.client.connect(vip(Family::V4), Duration::from_millis(500)).is_ok();
+    assert!(!(0..8).any(|_| is_accepted()));
+    assert!(tc("qdisc del dev eth0 ingress"));
+    site.until_reflected(&[1]);
+    assert_alive(&connections, 100, "the member has restored its filter");
+
+    site.daemons.kill(1);
+    assert!(site.has_egress_filter(1));
+    site.daemons.detach(1);
+    assert_eq!((site.reflected(1), site.has_egress_filter(1)), (0, false));
+}
+
+#[test]
+fn segments_of_the_own_server_leave_room_for_a_hand_off() {
+    const MTU: u32 = 1400;
+    let mut site = Machines::new(1);
+    ip(site.host(1), &format!("link set eth0 mtu {MTU}"));
+    site.start(&services(&[11], ""));
+    site.until_reflected(&[1]);
+    for family in FAMILIES {
+        let listener = site.host(1).listen(server(family, 1), 8).unwrap();
+        let _client = site.network.client.connect(vip(family), SOON).unwrap();
+        let mut mss = None;
+        until("the server has the connection", || {
+            mss = listener.accept().and_then(|(stream, _)| socket2::SockRef::from(&stream).tcp_mss()).ok();
+            mss.is_some()
+        });
+        // The route alone would leave no room for a hand-off.
+        let headers = if family == Family::V4 { 40 } else { 60 };
+        assert!(mss.unwrap() + headers + u32::from(hand_off_overhead(4)) <= MTU, "{family:?}: {mss:?}");
+    }
+}
+
+/// With `l2`, members take each other's frames for balanced ones. With `gue`, the outer packets are for the same address.
+#[test]
+fn other_methods_share_the_machines_but_not_the_vip() {
+    let mut site = Machines::new(2);
+    let _servers = site.serve();
+    let any = SocketAddr::from(([0, 0, 0, 0], 80));
+    let _web = [1, 2].map(|id| Server::start(site.host(id), any));
+    site.daemons.ids().for_each(|id| drop(nft(site.host(id), FIREWALL)));
+    let checked = "health = { kind = \"tcp\" }";
+    site.start(
+        &[services(&[11, 12], ""), on_members("l2", 101, checked), on_members("gue", 102, checked)].concat(),
+    );
+    site.until_reflected(&[1, 2]);
+    for client in [&site.network.client, site.host(1)] {
+        for host in [11, 12] {
+            assert_alive(&open_to(client, host), 20_000, client.name());
+        }
+        for number in [101, 102].repeat(2 * EACH) {
+            Connection::connect(client, ([10, 0, 1, number], 80).into()).0.assert_echoes(100, "the web site");
+        }
+    }
+    assert_eq!(site.daemons.problem_codes().into_iter().collect::<Vec<_>>(), [""; 0]);
+
+    let file = site.daemons.directory.path().join("web.toml");
+    std::fs::write(&file, on_members("l2", 100, "").replacen("\"l2\"", "\"web\"", 1)).unwrap();
+    let refusal = site.daemons.run_refused(1, &["apply", file.to_str().unwrap()]);
+    assert!(refusal.contains("give web method \"snat\""), "{refusal}");
+}
+
+/// A lone member has no peer whose probes would arrive from the LAN.
+#[test]
+fn doctor_tests_the_own_server_through_its_firewall() {
+    let mut site = Machines::new(1);
+    let _servers = site.serve();
+    site.start(&services(&[11], "health = { kind = \"tcp\" }"));
+    site.until_reflected(&[1]);
+    until("doctor passes", || site.daemons.phalanx(1, &["doctor"]).status.success());
+    nft(
+        site.host(1),
+        "table inet local { chain input { type filter hook input priority 0; iifname != lo tcp dport 5432 drop; }; }",
+    );
+    let failures = findings(&site.daemons, "source_prefix", "failed");
+    assert!(failures.len() == 2 && failures[0].contains("accepts no SYN"), "{failures:?}");
+}
+
+/// The status port passes every check, while the servers do not listen where the clients' packets arrive.
+#[test]
+fn doctor_tries_the_services_own_port() {
+    let mut site = Machines::new(2);
+    let listen = |site: &Machines, address: IpAddr, port| {
+        [1, 2].map(|id| Server::start(site.host(id), (address, port).into()))
+    };
+    let any = IpAddr::from([0_u16; 8]);
+    let _status = listen(&site, any, 8008);
+    let checked = "health = { kind = \"tcp\", port = 8008 }";
+    site.start(
+        &[services(&[11, 12], checked), on_members("l2", 101, checked), on_members("gue", 102, checked)]
+            .concat(),
+    );
+    until("doctor names each server", || {
+        let refusals = findings(&site.daemons, "backends", "failed");
+        refusals.len() >= 4
+            && refusals.iter().all(|detail| detail.contains("refuses connections to 10.0.1.10"))
+    });
+    assert_eq!(findings(&site.daemons, "source_prefix", "failed").len(), 4);
+
+    let _servers = (site.serve(), listen(&site, any, 80));
+    until("doctor passes", || site.daemons.phalanx(1, &["doctor"]).status.success());
+
+    nft(
+        site.host(2),
+        "table inet local { chain input { type filter hook input priority 0; tcp dport 80 drop; }; }",
+    );
+    let silent = findings(&site.daemons, "backends", "untested");
+    assert!(
+        !silent.is_empty() && silent.iter().all(|detail| detail.contains("does not answer a SYN")),
+        "{silent:?}"
+    );
+}
+
+#[test]
+fn doctor_tries_the_own_port_of_a_nat_backend() {
+    let mut site = NatSite::new();
+    // The second backend's server has the status port. Nothing listens on the first one's port of the IPv4 service.
+    let services = web_services(0..1)
+        .replace("kind = \"tcp\"", "kind = \"tcp\"\nport = 8081")
+        .replacen("8080", "8079", 1);
+    site.start("", &services);
+    site.until_healthy(2);
+    let failures = findings(&site, "backends", "failed");
+    let refusal = format!("refuses connections to {}:8079", web_backends(Family::V4)[0].ip());
+    assert!(failures.len() == 1 && failures[0].ends_with(&refusal), "{failures:?}");
+    assert_eq!(findings(&site, "backends", "passed").len(), 1);
+}

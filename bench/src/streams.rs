@@ -9,7 +9,7 @@
 mod endpoints;
 mod requests;
 
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -30,6 +30,18 @@ use crate::{SoftirqThreads, cpu};
 /// The name, the port and the `snat` source prefix of each service.
 const SERVICES: [(&str, u16, &str); 2] =
     [("stream", SERVICE_PORT, "192.0.2.224/28"), ("database", postgresql::PORT, "192.0.2.208/28")];
+
+/// The source prefix of a server on a member's host. Members answer ARP for it.
+const ON_LINK_SOURCE: &str = "10.0.1.224/28";
+
+/// Where the server runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Placement {
+    /// On a host of its own.
+    Apart,
+    /// On the host of this one of three members. The first receives the VIP's packets, or runs HAProxy.
+    OnMember(u32),
+}
 
 /// What lies between the client and the server.
 #[derive(Clone, Copy, Debug)]
@@ -78,10 +90,20 @@ impl Testbed {
         program: &Path,
         balancer: Balancer,
         servers: Servers,
+        placement: Placement,
     ) -> Result<Self> {
         let xdp = forwarder == ForwarderKind::Xdp;
-        let world =
-            World::build(WorldOptions { xdp, client_offloads: true, backend_rps: false, ..hosts(2, 1) })?;
+        let is_shared = placement != Placement::Apart;
+        let members = if is_shared { 3 } else { 2 };
+        let mut world = World::build(WorldOptions {
+            xdp,
+            client_offloads: true,
+            backend_rps: false,
+            ..hosts(members, 1)
+        })?;
+        if let Placement::OnMember(member) = placement {
+            world.share_host(1, member);
+        }
         // The bridge stands for a switch, which has no firewall. The setting exists only with the br_netfilter module.
         let _ = world.router.sysctl(&[("net/bridge/bridge-nf-call-iptables", "0")]);
         // The lab gives a backend on the members' segment no room for a tunnel's headers.
@@ -93,13 +115,16 @@ impl Testbed {
         let (nginx, database) = match servers {
             Servers::Http => (Some(nginx(&world.backends[0], directory.path())?), None),
             Servers::Streams => {
-                endpoints::serve(backend.listen((Ipv4Addr::UNSPECIFIED, SERVICE_PORT).into(), 16)?)?;
-                let database = Server::start(backend, directory.path());
+                endpoints::serve(backend.listen((world.backends[0].v4, SERVICE_PORT).into(), 16)?)?;
+                // HAProxy may listen on the same host and port.
+                let own = ["-h", &world.backends[0].v4.to_string()];
+                let database =
+                    Server::with_rules(backend, directory.path(), "host all all all trust\n", &own);
                 create_pgbench_tables(backend, world.backends[0].v4);
                 (None, Some(database))
             }
         };
-        let mut site = Site::builder(2).forwarder(forwarder).program(program).build_on(world);
+        let mut site = Site::builder(members).forwarder(forwarder).program(program).build_on(world);
         site.route(&[1]);
         let mut target = site.vip(SERVICE_PORT);
         let mut helper = None;
@@ -117,7 +142,11 @@ impl Testbed {
             Balancer::Haproxy => helper = Some(start_haproxy(&site)?),
             Balancer::Phalanx { method, logs } => {
                 if method.ends_with("nat") {
-                    route_replies(&site);
+                    if is_shared {
+                        site.file.member_lines = "answer_arp = true".to_owned();
+                    } else {
+                        route_replies(&site);
+                    }
                     if method == "nat" || xdp {
                         enable_forwarding(&site)?;
                     }
@@ -126,6 +155,7 @@ impl Testbed {
                     helper = Some(KillOnDrop(site.world.backends[0].netns.spawn(decap.arg("decap"))?));
                 }
                 let services = SERVICES.map(|(name, port, source)| {
+                    let source = if is_shared { ON_LINK_SOURCE } else { source };
                     let source =
                         if method == "snat" { format!("source = {source:?}") } else { String::new() };
                     let lines = if logs { source + "\nlog_connections = true" } else { source };

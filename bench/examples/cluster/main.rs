@@ -11,6 +11,7 @@ mod listing;
 mod overload;
 mod requests;
 mod rest;
+mod shared_hosts;
 mod streams;
 mod table;
 mod traffic;
@@ -110,6 +111,7 @@ enum Workload {
     /// The same for a stateless service.
     Stateless,
     /// The rate and the round-trip time of one TCP connection through two members, and pgbench, also beside HAProxy.
+    /// With snat, also with the server on a member's machine.
     Streams,
     /// HTTP requests of 32 clients through two members, each on a new connection, also beside HAProxy.
     Requests,
@@ -201,7 +203,14 @@ fn run(options: &Options) -> Result<()> {
             Workload::Capacity => capacity::run(options, &candidates)?,
             Workload::Overload => overload::run(options, &candidates)?,
             Workload::Listing => listing::run(options, &candidates)?,
-            Workload::Streams => by_forwarder().try_for_each(|group| streams::run(options, group))?,
+            Workload::Streams => {
+                for group in by_forwarder() {
+                    streams::run(options, group)?;
+                    if options.methods.iter().any(|method| method == "snat") {
+                        shared_hosts::run(options, group)?;
+                    }
+                }
+            }
             Workload::Requests => by_forwarder().try_for_each(|group| requests::run(options, group))?,
             Workload::Rest => rest::run(options, &candidates)?,
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use phalanx_bench::streams::{Balancer, Direction, Servers, Testbed};
+use phalanx_bench::streams::{Balancer, Direction, Placement, Servers, Testbed};
 
 use crate::table::{self, median};
 use crate::{Candidate, Options};
@@ -54,7 +54,10 @@ pub(crate) fn start(
     }
     let mut testbeds = Vec::new();
     for (name, program, balancer) in balancers {
-        testbeds.push((Testbed::start(forwarder, program, balancer, servers).context(name.clone())?, name));
+        testbeds.push((
+            Testbed::start(forwarder, program, balancer, servers, Placement::Apart).context(name.clone())?,
+            name,
+        ));
     }
     Ok(testbeds)
 }

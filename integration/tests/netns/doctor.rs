@@ -139,6 +139,7 @@ fn healthy_cluster_passes_and_keeps_its_traffic(ipv6: bool) {
 #[test]
 fn blocked_channels_are_named() {
     let site = Site::builder(3).start();
+    let _servers = site.world.listeners().expect("listeners");
     let block = |from: u32, to: u32, port: u16| {
         let from = site.host(from).v4;
         let to = site.host(to).v4;
@@ -181,6 +182,7 @@ fn blocked_channels_are_named() {
 #[test]
 fn host_firewall_is_told_from_the_network() {
     let site = Site::builder(3).start();
+    let _servers = site.world.listeners().expect("listeners");
     let host = &site.host(2).netns;
     let peer = site.host(3).v4;
     for (hook, rule, check, words) in [
@@ -200,6 +202,7 @@ fn host_firewall_is_told_from_the_network() {
 #[test]
 fn silent_mtu_limit_to_a_backend_fails() {
     let site = Site::builder(2).start();
+    let _servers = site.world.listeners().expect("listeners");
     let backend = site.world.backends[0].v4;
     let rule = Rule::on_switch(&site, &format!("ip daddr {backend} ip length > 1400 drop"));
     Report::of(&site, 1).fails(&["mtu"]).has(
@@ -230,6 +233,7 @@ fn silent_mtu_limit_to_a_backend_fails() {
 fn silent_mtu_limit_between_members_fails() {
     // QUIC stalls if its path shrinks, so the members start on the narrow one.
     let mut site = Site::builder(2).build();
+    let _servers = site.world.listeners().expect("listeners");
     let router = site.world.router.try_clone().expect("a namespace");
     let _rule = Rule::add(&router, "bridge", "prerouting", "ip length > 1500 drop");
     site.start(&site.web());
@@ -253,6 +257,7 @@ fn source_filter_fails_only_where_it_matters_over_ipv6() {
 
 fn source_filter_fails_only_where_it_matters(ipv6: bool) {
     let site = Site::builder(2).ipv6(ipv6).start();
+    let _servers = site.world.listeners().expect("listeners");
     let family = if ipv6 { "ip6" } else { "ip" };
     let foreign = if ipv6 { "ip6 saddr != { fd00::/8, fe80::/10 }" } else { "ip saddr != 10.0.1.0/24" };
     let filter = format!("ether saddr {} {foreign} drop", mac(&site.host(2).netns));
@@ -297,6 +302,7 @@ fn stateful_filter_between_members_fails_over_ipv6() {
 
 fn stateful_filter_between_members_fails(ipv6: bool) {
     let site = Site::builder(2).ipv6(ipv6).start();
+    let _servers = site.world.listeners().expect("listeners");
     let switch = &site.world.router;
     let settings = ["net/bridge/bridge-nf-call-iptables", "net/bridge/bridge-nf-call-ip6tables"];
     switch.sysctl(&settings.map(|name| (name, "1"))).expect("br_netfilter");
@@ -359,6 +365,7 @@ fn other_hosts_that_answer_for_a_vip_fail() {
     }
 
     let mut site = Site::builder(2).start();
+    let _servers = site.world.listeners().expect("listeners");
     site.route(&[]);
     Report::of(&site, 1).fails(&[]).has("vips", "untested", 1, "its route is missing");
     ip(&site.world.router, &format!("address add {} dev lo", site.file.service));
@@ -399,6 +406,7 @@ fn wrong_clock_fails() {
     std::fs::write(&wrapper, script).expect("write");
     std::fs::set_permissions(&wrapper, std::fs::Permissions::from_mode(0o755)).expect("chmod");
     let site = Site::builder(3).program(&wrapper).start();
+    let _servers = site.world.listeners().expect("listeners");
     let report = Report::of(&site, 1);
     report.fails(&["clocks"]).has("clocks", "failed", 1, " s ahead of").has(
         "clocks",
@@ -413,6 +421,7 @@ fn wrong_clock_fails() {
 fn mtu_that_a_router_reports_passes_unless_hand_offs_need_more() {
     let world = World::build(WorldOptions { topology: Topology::Routed, ..hosts(2, 1) }).expect("a network");
     let mut site = Site::builder(2).backends(1).build_on(world);
+    let _servers = site.world.listeners().expect("listeners");
     let narrow = site.host(2);
     site.world.router.netlink().expect("netlink").set_mtu(narrow.port, 1450).expect("an MTU");
     ip(&narrow.netns, "link set eth0 mtu 1450");
@@ -452,6 +461,7 @@ fn dead_members_and_a_thousand_services_take_no_longer() {
 #[test]
 fn concurrent_and_read_only_requests_share_their_probes() {
     let site = Site::builder(2).backends(1).start();
+    let _servers = site.world.listeners().expect("listeners");
     let backend = &site.world.backends[0].netns;
     let _counter = Rule::on(backend, "input", "icmp type echo-request ip length 1500 counter");
     let pings = || {

@@ -192,8 +192,8 @@ impl Load {
 fn recipe_survives_a_switchover_and_power_losses() {
     let mut site = Machines::new(3);
     let directory = open_directory();
-    let mut databases = [1, 2, 3].map(|id| Some(Database::start(&site, id, directory.path())));
     start_members(&mut site);
+    let mut databases = [1, 2, 3].map(|id| Some(Database::start(&site, id, directory.path())));
     let services = directory.path().join("db.toml");
     std::fs::write(&services, block("primary_only")).unwrap();
     site.daemons.run_ok(1, &["apply", services.to_str().unwrap()]);

@@ -9,8 +9,8 @@ use std::process::Command;
 use phalanx_netlink::{Mac, Netlink, has_lro};
 
 use crate::network_fixture::{
-    Daemon, GuestSite, Host, MEMBER, MTU, NEIGHBOUR4, NEIGHBOUR6, VIP4, VIP6, cable, unchecked_service,
-    within,
+    Daemon, GuestSite, Host, MEMBER, MTU, NEIGHBOUR4, NEIGHBOUR6, VIP4, VIP6, cable, require_guest,
+    unchecked_service, within,
 };
 
 /// The member's interface, whatever its kind.
@@ -69,6 +69,8 @@ fn tc_gets_the_replies_of_its_own_server() {
 
 #[test]
 fn xdp_gets_the_replies_of_its_own_server() {
+    require_guest();
+    assert!(Command::new("modprobe").arg("tun").status().expect("modprobe").success());
     gets_own_replies("xdp");
 }
 

@@ -288,7 +288,7 @@ impl ControlDriver {
     fn handle_membership(&mut self, event: MembershipEvent) -> Option<Ended> {
         match event {
             MembershipEvent::View(view, heard) => {
-                if !self.log.is_cut_off() {
+                if !self.log.lacks_route_to_peers() {
                     let rows = self.core.planner().rows.current();
                     self.queries.incidents.watch_members((self.core.view(), &view), &rows, &heard);
                 }

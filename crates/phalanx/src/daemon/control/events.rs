@@ -71,8 +71,8 @@ pub(crate) struct EventLog {
     lost_reporter: Reporter,
     plan_reporter: Reporter,
     lost: LostMembers,
-    /// The members that were lost while this member [was cut off](Self::is_cut_off).
-    lost_while_cut_off: HashSet<MemberId>,
+    /// The members that were lost while this member [had no route to its peers](Self::lacks_route_to_peers).
+    lost_without_route: HashSet<MemberId>,
     own_address: Option<IpAddr>,
     /// The addresses of the members in the view.
     in_view: Vec<IpAddr>,
@@ -119,7 +119,7 @@ impl EventLog {
 
     /// Returns true if this host has no route to any peer. Its view then says nothing about them, and keeps changing
     /// because it still hears them.
-    pub(super) fn is_cut_off(&self) -> bool {
+    pub(super) fn lacks_route_to_peers(&self) -> bool {
         let all = self.in_view.iter().copied().chain(self.lost_addresses());
         let mut peers = all.filter(|peer| Some(*peer) != self.own_address).peekable();
         peers.peek().is_some() && peers.all(|peer| phalanx_netlink::lacks_route(self.own_address, peer))
@@ -186,7 +186,7 @@ impl EventLog {
 
     /// Adds a change of the view to the history.
     fn add_view_change(&self, subject: Subject, level: ChangeLevel, text: &str) {
-        if !self.is_cut_off() {
+        if !self.lacks_route_to_peers() {
             self.problems.history().add(EventKind::Member, level, subject, text);
         }
     }
@@ -244,10 +244,10 @@ impl EventLog {
                     Self::name_field(id),
                     view,
                 );
-                if self.is_cut_off() {
-                    self.lost_while_cut_off.insert(id);
+                if self.lacks_route_to_peers() {
+                    self.lost_without_route.insert(id);
                 } else {
-                    self.lost_while_cut_off.remove(&id);
+                    self.lost_without_route.remove(&id);
                 }
                 self.report_lost(Instant::now());
             }
@@ -255,8 +255,8 @@ impl EventLog {
     }
 
     fn report_lost(&self, now: Instant) {
-        let is_cut_off = self.is_cut_off();
-        let isolation = is_cut_off.then(|| {
+        let lacks_route = self.lacks_route_to_peers();
+        let isolation = lacks_route.then(|| {
             let detail = "this host has no route to any other member, so it cannot tell whether they are running; restore its routes";
             condition!(Code::MemberIsolated, Severity::Warning, "no route to any member", detail).raise_after(Duration::from_secs(1))
         });
@@ -273,8 +273,8 @@ impl EventLog {
             };
             let about = (Code::MemberDown, Subject::member(id.0));
             let down = condition!(about, Severity::Warning, "member down", detail, member = %id, name = Self::name_field(id), address = self.address_of(id), reason = %"Confirmed");
-            if self.lost_while_cut_off.contains(&id) {
-                (!is_cut_off).then(|| down.raise_after(RETURN_TIME))
+            if self.lost_without_route.contains(&id) {
+                (!lacks_route).then(|| down.raise_after(RETURN_TIME))
             } else {
                 Some(down)
             }

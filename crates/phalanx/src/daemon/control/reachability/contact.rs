@@ -63,5 +63,6 @@ fn witnesses(observer: &Observer<'_>) -> BTreeSet<IpAddr> {
     let checked_here = services
         .filter(|service| service.on_members.is_none() && !observer.effective.configured.is_foreign(service));
     let backends = checked_here.flat_map(|service| &service.backends).map(|backend| backend.address);
-    backends.filter(|address| *address != observer.file.member.address).collect()
+    let own = observer.next_hops.own_servers().addresses();
+    backends.filter(|address| !own.contains(address)).collect()
 }

@@ -4,6 +4,7 @@ pub(crate) mod accounts;
 pub(crate) mod checks;
 pub(crate) mod environment;
 pub(crate) mod member_identity;
+pub(crate) mod request_file;
 pub(crate) mod reserved_addresses;
 pub mod source_address;
 pub(crate) mod uplinks;

@@ -194,7 +194,7 @@ max_flows = {MAX_FLOWS}
     }
 }
 
-/// Validates a configuration as `phalanx check` will once its key file exists.
+/// Validates a configuration as `phalanx check` will once its key file and its request files exist.
 pub fn check_draft(path: &Path, text: &str, host: &dyn Environment) -> Result<Config, Vec<ConfigError>> {
     from_toml::build(path, text, &WithKey(host), Purpose::Check)
 }
@@ -215,7 +215,7 @@ fn write(path: &Path, text: &str, replaces: bool) -> io::Result<()> {
     written.inspect_err(|_| drop(fs::remove_file(path)))
 }
 
-/// A host as it will be once the key file exists.
+/// A host as it will be once the key file and the request files exist.
 struct WithKey<'a>(&'a dyn Environment);
 
 impl Environment for WithKey<'_> {
@@ -225,6 +225,10 @@ impl Environment for WithKey<'_> {
 
     fn read_keys(&self, _: &Path) -> Result<Vec<ClusterKey>, KeyFileError> {
         Ok(vec![ClusterKey([0; KEY_BYTES])])
+    }
+
+    fn read_request(&self, _: &Path) -> io::Result<crate::RequestFile> {
+        Ok(crate::RequestFile { bytes: vec![0], is_public: false })
     }
 
     fn network(&self) -> Option<&dyn Network> {

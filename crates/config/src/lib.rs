@@ -41,6 +41,7 @@ pub use error::{ConfigError, ConfigErrorKind, ConfigWarning};
 pub use escaping::{printable_json, printable_lines, printable_toml};
 pub use host::accounts::Account;
 pub use host::environment::{Environment, Network, RouteInfo, System};
+pub use host::request_file::RequestFile;
 pub use host::source_address;
 pub use keys::ClusterKey;
 pub use lookalike_characters::{counted, printable, shown};
@@ -58,10 +59,11 @@ pub use model::definition::{
 };
 pub use model::dns_query::{DnsQuery, RecordType};
 pub use model::effective_services::EffectiveServices;
-pub use model::exchange::{BytePattern, Exchange, ExpectedReply, Payload};
+pub use model::exchange::{BytePattern, Exchange, ExpectedReply, Payload, SecretBytes};
 pub use model::expected_response::{ExpectedResponse, Statuses};
 pub use model::forwarder_limits::check_limits;
 pub use model::hook::HookConfig;
+pub use model::http_method::HttpMethod;
 pub use model::kubernetes::{
     AddressPool, AddressRange, KubernetesConfig, NodeDefaults, NodeRole, PoolAdvertising,
 };

@@ -14,6 +14,7 @@ pub(crate) mod exchange;
 pub(crate) mod expected_response;
 pub(crate) mod forwarder_limits;
 pub(crate) mod hook;
+pub(crate) mod http_method;
 pub(crate) mod kubernetes;
 pub(crate) mod notation;
 pub(crate) mod old_members;

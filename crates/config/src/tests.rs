@@ -306,7 +306,13 @@ fn health_check_fields_are_validated() {
     assert_eq!(health.timeout, Duration::from_millis(500), "the interval bounds the default");
     assert_eq!(
         health.kind,
-        HealthKind::Http { tls: false, path: "/up".into(), host: None, expect: ExpectedResponse::default() }
+        HealthKind::Http {
+            tls: false,
+            method: crate::HttpMethod::Get,
+            path: "/up".into(),
+            host: None,
+            expect: ExpectedResponse::default()
+        }
     );
     assert_error(
         &with("kind = \"tcp\"\npath = \"/up\"", "tcp").unwrap_err()[0].to_string(),

@@ -30,14 +30,14 @@ pub(super) async fn check<S: AsyncRead + AsyncWrite + Unpin, F: Future<Output = 
             HealthKind::TcpExchange(exchange) => {
                 Box::pin(exchange::over_tcp(connect().await?, exchange, deadline)).await
             }
-            HealthKind::Http { tls: is_tls, path, host: configured, expect } => {
+            HealthKind::Http { tls: is_tls, method, path, host: configured, expect } => {
                 let host = configured.as_deref().unwrap_or(host);
                 let verify = |response| response_check::verify(response, expect);
                 let verdict = if *is_tls {
                     let stream = Box::pin(connect_tls(&connect, host, Application::Http1)).await?;
-                    Box::pin(http::exchange(stream, host, path, verify)).await
+                    Box::pin(http::exchange(stream, *method, host, path, verify)).await
                 } else {
-                    Box::pin(http::exchange(connect().await?, host, path, verify)).await
+                    Box::pin(http::exchange(connect().await?, *method, host, path, verify)).await
                 };
                 verdict.map_err(CheckFailure::Http)?
             }
@@ -105,7 +105,7 @@ pub(super) async fn within(
 mod tests {
     use std::net::SocketAddr;
 
-    use phalanx_config::{Exchange, ExpectedReply, ExpectedResponse, Payload};
+    use phalanx_config::{Exchange, ExpectedReply, ExpectedResponse, HttpMethod, Payload};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpListener, TcpStream};
 
@@ -133,12 +133,19 @@ mod tests {
     }
 
     fn http() -> HealthKind {
-        HealthKind::Http { tls: false, path: "/up".into(), host: None, expect: ExpectedResponse::default() }
+        HealthKind::Http {
+            tls: false,
+            method: HttpMethod::Get,
+            path: "/up".into(),
+            host: None,
+            expect: ExpectedResponse::default(),
+        }
     }
 
     fn https(host: &str) -> HealthKind {
         HealthKind::Http {
             tls: true,
+            method: HttpMethod::Get,
             path: "/up".into(),
             host: Some(host.into()),
             expect: ExpectedResponse::default(),
@@ -223,7 +230,13 @@ mod tests {
     async fn body_is_read_only_as_far_as_needed() {
         let check = async |response, text: &str| {
             let expect = ExpectedResponse { text: Some(text.to_owned()), ..ExpectedResponse::default() };
-            let kind = HealthKind::Http { tls: false, path: "/".into(), host: None, expect };
+            let kind = HealthKind::Http {
+                tls: false,
+                method: HttpMethod::Get,
+                path: "/".into(),
+                host: None,
+                expect,
+            };
             let address = server(response).await;
             check(&kind, "h", TIMEOUT, || TcpStream::connect(address)).await.map_err(|bad| bad.to_string())
         };

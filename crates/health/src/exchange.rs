@@ -1,6 +1,6 @@
 //! Compares the reply to a TCP or UDP check with what the check expects.
 
-use phalanx_config::{BytePattern, Exchange, ExpectedReply, counted, printable, shown};
+use phalanx_config::{BytePattern, Exchange, counted, printable, shown};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::Instant;
 
@@ -23,14 +23,15 @@ pub(super) async fn over_tcp(
     exchange: &Exchange,
     deadline: Instant,
 ) -> Result<(), CheckFailure> {
-    stream.write_all(exchange.request()).await.map_err(CheckFailure::Connect)?;
-    let Some(expected) = &exchange.expect else { return Ok(()) };
+    // A server may have replied and reset the connection without reading the request.
+    let sent = stream.write_all(exchange.request()).await.map_err(CheckFailure::Connect);
+    let Some(expected) = &exchange.expect else { return sent };
     let mut reply = Vec::with_capacity(1024);
     if stream.read_buf(&mut reply).await.map_err(CheckFailure::Connect)? == 0 {
-        return Err(CheckFailure::NoReply);
+        return sent.and(Err(CheckFailure::NoReply));
     }
     let mut stream = stream.take((MAX_REPLY - reply.len()) as u64);
-    while let Some(reason) = mismatch(expected, &reply) {
+    while let Some(reason) = mismatch(exchange, &reply) {
         if expected.start.as_ref().is_some_and(|start| !start.agrees_with(&reply)) {
             return Err(CheckFailure::Content(reason));
         }
@@ -69,7 +70,8 @@ pub(super) fn quote_error(message: &[u8]) -> String {
 }
 
 /// Describes how `reply` differs from the expected one, if it does.
-pub(super) fn mismatch(expected: &ExpectedReply, reply: &[u8]) -> Option<String> {
+pub(super) fn mismatch(exchange: &Exchange, reply: &[u8]) -> Option<String> {
+    let expected = exchange.expect.as_ref()?;
     let fault = if let Some(start) = &expected.start
         && (reply.len() < start.length() || !start.agrees_with(reply))
     {
@@ -88,6 +90,10 @@ pub(super) fn mismatch(expected: &ExpectedReply, reply: &[u8]) -> Option<String>
     } else {
         return None;
     };
+    if exchange.is_secret() {
+        // Redis, for one, repeats the arguments of a command that it does not know.
+        return Some(format!("reply {fault} (not shown, because it may repeat the request)"));
+    }
     Some(format!("reply {fault} ({})", quote(reply, expected.text.is_some())))
 }
 
@@ -106,7 +112,7 @@ fn quote(reply: &[u8], is_text: bool) -> String {
 mod tests {
     use std::time::Duration;
 
-    use phalanx_config::Payload;
+    use phalanx_config::{ExpectedReply, Payload, SecretBytes};
 
     use super::*;
 
@@ -166,9 +172,21 @@ mod tests {
     }
 
     #[test]
+    fn reply_to_a_request_from_a_file_is_not_quoted() {
+        let request = "AUTH hunter2\r\n";
+        let file = Payload::File { path: "/request".into(), content: SecretBytes(request.into()) };
+        for (send, is_quoted) in [(Payload::Text(request.to_owned()), true), (file, false)] {
+            let exchange = Exchange { send: Some(send), expect: Some(text("+PONG")) };
+            let reason = mismatch(&exchange, b"-ERR unknown command: hunter2").unwrap();
+            assert_eq!(reason.contains("hunter2"), is_quoted, "{reason}");
+        }
+    }
+
+    #[test]
     fn length_includes_both_ends() {
         let expected = ExpectedReply { length: Some(1..=2), ..ExpectedReply::default() };
-        let passes = [0, 1, 2, 3].map(|length| mismatch(&expected, &vec![0; length]).is_none());
+        let exchange = Exchange { send: None, expect: Some(expected) };
+        let passes = [0, 1, 2, 3].map(|length| mismatch(&exchange, &vec![0; length]).is_none());
         assert_eq!(passes, [false, true, true, false]);
     }
 }

@@ -43,6 +43,7 @@ mod network;
 mod ports;
 mod postgres;
 mod reported;
+mod request_first;
 mod response_check;
 mod schedule;
 mod script;

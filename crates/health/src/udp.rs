@@ -16,7 +16,7 @@ const ICMP_MEMORY: Duration = Duration::from_secs(10);
 /// Sends the request once, and waits for the first reply. The caller must apply a timeout.
 pub(super) async fn check(exchange: &Exchange, network: &impl Network) -> Result<(), CheckFailure> {
     let reply = network.exchange(exchange.request(), |_| true).await?;
-    let reason = exchange.expect.as_ref().and_then(|expected| exchange::mismatch(expected, &reply));
+    let reason = exchange::mismatch(exchange, &reply);
     reason.map_or(Ok(()), |reason| Err(CheckFailure::Content(reason)))
 }
 

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use phalanx_netlink::{Lookup, Netlink, RouteKind};
 use rustix::fs::Access;
 
+use crate::host::request_file::{self, RequestFile};
 use crate::host::uplinks;
 use crate::keys::{self, ClusterKey, KeyFileError};
 use crate::{Account, RunAs};
@@ -20,6 +21,10 @@ pub trait Environment {
     fn interface_exists(&self, name: &str) -> bool;
     /// Reads the keys in a key file.
     fn read_keys(&self, path: &Path) -> Result<Vec<ClusterKey>, KeyFileError>;
+    /// Reads the file that a check's `send_file` names.
+    fn read_request(&self, _path: &Path) -> io::Result<RequestFile> {
+        Err(io::ErrorKind::NotFound.into())
+    }
     /// Returns the host's routing state, or `None` if it is unavailable.
     fn network(&self) -> Option<&dyn Network> {
         None
@@ -103,6 +108,10 @@ impl Environment for System {
 
     fn read_keys(&self, path: &Path) -> Result<Vec<ClusterKey>, KeyFileError> {
         keys::read(path)
+    }
+
+    fn read_request(&self, path: &Path) -> io::Result<RequestFile> {
+        request_file::read(path)
     }
 
     fn network(&self) -> Option<&dyn Network> {

@@ -177,6 +177,7 @@ mod tests {
             |service| {
                 service.health.as_mut().unwrap().kind = HealthKind::Http {
                     tls: false,
+                    method: crate::HttpMethod::Get,
                     path: "/".into(),
                     host: None,
                     expect: crate::ExpectedResponse::default(),

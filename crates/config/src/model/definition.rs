@@ -290,8 +290,8 @@ pub struct ServiceDefinition {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct HealthDefinition {
     /// `tcp` passes if the connection is accepted, and the expected reply arrives if there is one. `udp` sends a datagram
-    /// and fails on an ICMP error; silence passes unless a reply is expected. `http` passes if a GET returns the expected
-    /// response. `https` sends the GET over TLS 1.2 or 1.3, with a full handshake each time, and does not verify the
+    /// and fails on an ICMP error; silence passes unless a reply is expected. `http` passes if a request returns the expected
+    /// response. `https` sends the request over TLS 1.2 or 1.3, with a full handshake each time, and does not verify the
     /// certificate. `grpc` passes if the standard health service reports SERVING, `dns` if a query gets NOERROR,
     /// `mysql` if `user` can log in without a password, `postgres` if the server asks `user` for credentials or admits it,
     /// and `script` if `command` exits with status 0.
@@ -308,6 +308,11 @@ pub struct HealthDefinition {
     /// Default: the service's port; with `nat` and `snat`, the backend's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
+    /// HTTP and HTTPS only: the request's method.
+    ///
+    /// Default: `"GET"`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub method: Option<crate::HttpMethod>,
     /// HTTP and HTTPS only: what to request.
     ///
     /// Value: a path and query. Default: `"/"`.
@@ -343,6 +348,13 @@ pub struct HealthDefinition {
     /// Value: up to 1,024 pairs of hexadecimal digits, such as `"00 01 ff"`. Default: none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub send_hex: Option<String>,
+    /// TCP and UDP only: a file of up to 1,024 bytes that is sent in place of `send`, for a request with a password. The
+    /// member reads it at each start and reload, and shows neither the request nor the reply. Only the configuration file
+    /// may have this field; the API exports it, but refuses it.
+    ///
+    /// Value: a path. Default: none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub send_file: Option<String>,
     /// TCP and UDP only: a text that the reply must contain. A TCP check reads up to 64 KiB.
     ///
     /// Value: a text of up to 1,024 bytes. Default: none.
@@ -584,7 +596,7 @@ pub enum CheckProtocol {
     /// The backend must accept a TCP connection, and send the expected reply if there is one.
     #[default]
     Tcp,
-    /// The backend must answer a GET request with the expected response.
+    /// The backend must answer a request with the expected response.
     Http,
     /// Like `http`, over TLS. The certificate is not verified.
     Https,

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
 
 /// A request and the conditions on its reply.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -13,12 +14,20 @@ pub struct Exchange {
 }
 
 impl Exchange {
+    /// The longest request, in bytes. It then fits into one packet through every tunnel.
+    pub const MAX_REQUEST: usize = 1024;
+
+    /// Returns true if the request must not be shown. A reply may repeat it, so that must not be shown either.
+    pub const fn is_secret(&self) -> bool {
+        matches!(self.send, Some(Payload::File { .. }))
+    }
+
     /// Returns the bytes to send.
     pub fn request(&self) -> &[u8] {
         match &self.send {
             None => &[],
             Some(Payload::Text(text)) => text.as_bytes(),
-            Some(Payload::Binary(bytes)) => bytes,
+            Some(Payload::Binary(bytes) | Payload::File { content: SecretBytes(bytes), .. }) => bytes,
         }
     }
 }
@@ -30,6 +39,23 @@ pub enum Payload {
     Text(String),
     /// The value of `send_hex`.
     Binary(Vec<u8>),
+    /// The file that `send_file` names.
+    File {
+        /// The file's path.
+        path: PathBuf,
+        /// The file's content when the configuration was read.
+        content: SecretBytes,
+    },
+}
+
+/// Bytes that may have a password. Their `Debug` output hides them.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub struct SecretBytes(pub Vec<u8>);
+
+impl fmt::Debug for SecretBytes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SecretBytes(..)")
+    }
 }
 
 /// The conditions that a reply must all meet. The default accepts any reply.

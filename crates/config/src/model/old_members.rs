@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use phalanx_flow::Method;
 use phalanx_membership::Release;
 
-use crate::{AllDown, Balance, DatabaseRole, HealthKind, ServiceSpec, Spares};
+use crate::{AllDown, Balance, DatabaseRole, HealthKind, HttpMethod, ServiceSpec, Spares};
 
 impl ServiceSpec {
     /// Returns the settings in use that a member of some earlier release would misread, as they are written in the file.
@@ -116,6 +116,13 @@ impl ServiceSpec {
                 "sites with backends = \"members\"",
             ),
             (Release::V0_7, self.logs_connections, "log_connections"),
+            (
+                Release::V0_8,
+                has_check(
+                    |kind| matches!(kind, HealthKind::Http { method, .. } if *method != HttpMethod::Get),
+                ),
+                "an HTTP check's method",
+            ),
         ];
         features.into_iter().filter_map(|(release, is_used, setting)| is_used.then_some((release, setting)))
     }

@@ -376,10 +376,12 @@ pub enum HealthKind {
         /// The `:authority`, which also supplies the TLS server name; default the checked address.
         host: Option<String>,
     },
-    /// The check passes if a GET request returns the expected response.
+    /// The check passes if a request returns the expected response.
     Http {
         /// True for kind `https`. The certificate is not verified.
         tls: bool,
+        /// The request's method.
+        method: crate::HttpMethod,
         /// The path and query of the health check's HTTP request, default `/`.
         path: String,
         /// The Host header, which also supplies the TLS server name; default the checked address.

@@ -181,8 +181,9 @@ impl Defaults {
                 host: host.clone().or(default_host),
                 ..common
             },
-            HealthKind::Http { tls, path, host, expect } => HealthDefinition {
+            HealthKind::Http { tls, method, path, host, expect } => HealthDefinition {
                 kind: if *tls { CheckProtocol::Https } else { CheckProtocol::Http },
+                method: self.field(*method, crate::HttpMethod::default()),
                 path: self.field(path.as_str(), defaults::CHECK_PATH).map(str::to_owned),
                 host: host.clone().or(default_host),
                 expect_status: self.field(&expect.statuses, &Statuses::default()).map(status_list),
@@ -224,6 +225,7 @@ impl Defaults {
             Some(Payload::Binary(bytes)) => {
                 definition.send_hex = Some(BytePattern::from(&bytes[..]).to_string())
             }
+            Some(Payload::File { path, .. }) => definition.send_file = Some(path.display().to_string()),
             None => {}
         }
         match &exchange.expect {

@@ -1,14 +1,19 @@
 //! Reads the request and the expected reply of a TCP or UDP health check.
 
 use std::ops::RangeInclusive;
+use std::path::Path;
 
 use toml::de::DeValue;
 
-use crate::BytePattern;
+use crate::error::ConfigErrorKind as Kind;
+use crate::host::checks::HostChecks;
+use crate::syntax::file;
+use crate::syntax::toml_reader::{At, Section};
 use crate::syntax::values::{self, Read};
+use crate::{BytePattern, Exchange, Payload, SecretBytes, printable};
 
-/// The longest request or pattern, in bytes. A request then fits into one packet through every tunnel.
-const MAX_BYTES: usize = 1024;
+/// The longest request or pattern, in bytes.
+const MAX_BYTES: usize = Exchange::MAX_REQUEST;
 
 /// Reads `health.send_hex`.
 pub(crate) fn bytes(value: &DeValue<'_>) -> Read<Vec<u8>> {
@@ -17,6 +22,54 @@ pub(crate) fn bytes(value: &DeValue<'_>) -> Read<Vec<u8>> {
             format!("1 to {MAX_BYTES} pairs of hexadecimal digits without 0x, such as \"00 01 ff\"");
         values::wrong(expected, value)
     })
+}
+
+/// Reads the file that `health.send_file` names. No message has any of its content.
+pub(crate) fn request_file(
+    section: &Section<'_, '_>,
+    At { value: path, line }: At<&str>,
+    service: &str,
+    host: &HostChecks<'_>,
+) -> Option<Payload> {
+    const FIELD: &str = "send_file";
+    // Whoever can write to the catalog, through the API or as a peer, must not be able to have a member's files sent to it.
+    let Some(host) = host.host_of_file() else {
+        let message = format!(
+            "a member reads this file with the daemon's privileges, so only the configuration file may name one: keep \
+             service {service} in the file and leave it out here"
+        );
+        section.fail(line, FIELD, Kind::Conflict, message);
+        return None;
+    };
+    let path = file::beside(section.file(), Path::new(path));
+    let name = printable(&path.to_string_lossy());
+    let found = match host.read_request(&path) {
+        Ok(found) => found,
+        Err(error) => {
+            let message = format!("cannot read {name} ({error}): every member needs this file");
+            section.fail(line, FIELD, Kind::Environment, message);
+            return None;
+        }
+    };
+    if !(1..=MAX_BYTES).contains(&found.bytes.len()) {
+        let message = format!("{name} must have 1 to {MAX_BYTES} bytes: it is sent as it is");
+        section.fail(line, FIELD, Kind::Environment, message);
+    } else if found.is_public {
+        section.warn(line, FIELD, format!("every local user can read {name}: run chmod 600 on it"));
+    }
+    Some(Payload::File { path, content: SecretBytes(found.bytes) })
+}
+
+/// Returns a warning if a request has Redis's `AUTH` command, inline or as an array.
+pub(crate) fn exposed_password(request: &[u8]) -> Option<&'static str> {
+    let is_auth = |line: &[u8]| {
+        let first = line.trim_ascii_start().split(u8::is_ascii_whitespace).next();
+        first.is_some_and(|word| word.eq_ignore_ascii_case(b"AUTH"))
+    };
+    request.split(|byte| *byte == b'\n').any(is_auth).then_some(
+        "every local user can read this request's password from the admin API: put the request into a file, and name \
+         that with send_file in the members' configuration files",
+    )
 }
 
 /// Reads `health.expect_hex`.

@@ -15,8 +15,8 @@ use crate::read::{database_check, dns_check, exchange_check, http_check, respons
 use crate::syntax::toml_reader::{At, Section};
 use crate::syntax::values::{self, MINUTE, MS, Read};
 use crate::{
-    CheckTarget, DnsQuery, Exchange, ExpectedReply, ExpectedResponse, HealthKind, HealthSpec, OnFailure,
-    OnRecovery, Payload, Protocol,
+    CheckTarget, DnsQuery, Exchange, ExpectedReply, ExpectedResponse, HealthKind, HealthSpec, HttpMethod,
+    OnFailure, OnRecovery, Payload, Protocol,
 };
 
 const KINDS: &[(&str, CheckProtocol)] = &[
@@ -81,7 +81,7 @@ pub(crate) fn read(
     let tls = fields.take("tls", &[Grpc, Postgres], values::boolean).is_some_and(|at| at.value);
     let user = fields.user();
     let kinds = [
-        fields.exchange(),
+        fields.exchange(service.name, host),
         fields.http(port, authority.as_ref()),
         fields.grpc(tls, authority.as_ref()),
         fields.database(tls, user.as_ref()),
@@ -139,10 +139,11 @@ impl<'a, 'i> KindFields<'_, 'a, 'i> {
     }
 
     /// Also returns `None` for a TCP check that only connects.
-    fn exchange(&mut self) -> Option<HealthKind> {
+    fn exchange(&mut self, service: &str, host: &HostChecks<'_>) -> Option<HealthKind> {
         const KINDS: &[CheckProtocol] = &[Tcp, Udp];
         let text = self.take("send", KINDS, response_check::text);
         let binary = self.take("send_hex", KINDS, exchange_check::bytes);
+        let file = self.take("send_file", KINDS, values::string);
         let reply = ExpectedReply {
             text: self.take("expect", KINDS, response_check::text).map(|at| at.value),
             start: self.take("expect_hex", KINDS, exchange_check::pattern).map(|at| at.value),
@@ -166,6 +167,10 @@ impl<'a, 'i> KindFields<'_, 'a, 'i> {
             self.section.fail(line, "expect_length", Kind::Conflict, message);
         }
         let expect = (has_condition || any_reply.is_some_and(|at| at.value)).then_some(reply);
+        if let Some(At { line, .. }) = file.as_ref().filter(|_| text.is_some() || binary.is_some()) {
+            let message = "a check sends one request: remove send or send_hex, or else this field";
+            self.section.fail(*line, "send_file", Kind::Conflict, message);
+        }
         let send = match (text, binary) {
             (Some(_), Some(At { line, .. })) => {
                 self.section.fail(
@@ -180,9 +185,20 @@ impl<'a, 'i> KindFields<'_, 'a, 'i> {
                 if let Some(message) = exchange_check::literal_escape(&value) {
                     self.section.warn(line, "send", message);
                 }
+                if let Some(message) = exchange_check::exposed_password(value.as_bytes()) {
+                    self.section.warn(line, "send", message);
+                }
                 Some(Payload::Text(value))
             }
-            (None, binary) => binary.map(|at| Payload::Binary(at.value)),
+            (None, Some(At { value, line })) => {
+                if let Some(message) = exchange_check::exposed_password(&value) {
+                    self.section.warn(line, "send_hex", message);
+                }
+                Some(Payload::Binary(value))
+            }
+            (None, None) => {
+                file.and_then(|path| exchange_check::request_file(self.section, path, service, host))
+            }
         };
         let exchange = Exchange { send, expect };
         let Some(line) = self.line_if(&[Tcp]) else { return Some(HealthKind::Udp(exchange)) };
@@ -249,6 +265,8 @@ impl<'a, 'i> KindFields<'_, 'a, 'i> {
 
     fn http(&mut self, port: u16, host: Option<&At<String>>) -> Option<HealthKind> {
         const HTTP: &[CheckProtocol] = &[Http, Https];
+        let methods = HttpMethod::ALL.map(|method| (method.as_str(), method));
+        let method = self.take("method", HTTP, |value| values::choice(value, &methods));
         let path = self.take("path", HTTP, http_check::path);
         let statuses = self.take("expect_status", HTTP, response_check::statuses);
         let text = self.take("expect_body", HTTP, response_check::text);
@@ -258,8 +276,15 @@ impl<'a, 'i> KindFields<'_, 'a, 'i> {
         let host = self.host(host, tls);
         http_check::warn_of_request(self.section, path.as_ref(), statuses.as_ref());
         http_check::warn_of_port(self.section, line, tls, port);
+        if let Some(At { value: HttpMethod::Head, line }) = method
+            && (text.is_some() || md5.is_some())
+        {
+            let message = "the response to HEAD has no body, so no check could pass: use \"GET\"";
+            self.section.fail(line, "method", Kind::Conflict, message);
+        }
         Some(HealthKind::Http {
             tls,
+            method: method.map(|at| at.value).unwrap_or_default(),
             path: path.map_or_else(|| defaults::CHECK_PATH.to_owned(), |at| at.value),
             host,
             expect: ExpectedResponse {

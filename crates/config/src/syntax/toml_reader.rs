@@ -205,6 +205,11 @@ impl<'a, 'i> Section<'a, 'i> {
         if self.owner.is_empty() { message } else { format!("in {}: {message}", self.owner) }
     }
 
+    /// Returns the path of the document.
+    pub(crate) const fn file(&self) -> &Path {
+        self.source.file
+    }
+
     fn is_json(&self) -> bool {
         self.source.format == DocumentFormat::Json
     }

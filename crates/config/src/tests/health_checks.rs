@@ -229,3 +229,91 @@ fn spare_behind_unchecked_backends_gets_a_warning() {
     assert!(warnings_for(BACKEND, &spare)[0].contains("spares are used only while those are drained"));
     assert_eq!(warnings_for(BACKEND, &format!("[service.health]\nkind = \"tcp\"\n{spare}")), [""; 0]);
 }
+
+#[test]
+fn http_method_survives_an_export_and_is_held_back_from_0_7() {
+    let old = || [(2, [10, 0, 0, 2].into(), "0.7.0")].into_iter();
+    for method in crate::HttpMethod::ALL {
+        let service = service(&format!("kind = \"http\"\nmethod = \"{}\"", method.as_str()));
+        let exported = json!(service.definition()).to_string();
+        let is_new = method != crate::HttpMethod::Get;
+        assert_eq!(exported.contains(method.as_str()), is_new, "{exported}");
+        assert_eq!(Validator::default().service("web", &exported, Json).unwrap().value, service);
+        assert_eq!(crate::unsupported_setting([&service], old()).is_some(), is_new);
+    }
+    let head = with_health("kind = \"http\"\nmethod = \"HEAD\"\nexpect_body = \"up\"");
+    let errors = crate::fixtures::parse(&SMALL.replace(BACKEND, &head)).unwrap_err();
+    assert!(errors[0].message.contains("has no body"), "{errors:?}");
+}
+
+#[test]
+fn request_with_auth_gets_a_warning() {
+    for (request, warns) in [
+        (r#"send = "AUTH hunter2\r\nPING\r\n""#, true),
+        (r#"send = "*2\r\n$4\r\nauth\r\n$7\r\nhunter2\r\n""#, true),
+        (r#"send_hex = "41 55 54 48 20 78""#, true),
+        (r#"send = "AUTHOR\r\n""#, false),
+    ] {
+        let warnings =
+            warnings_for(BACKEND, &with_health(&format!("kind = \"tcp\"\n{request}\nexpect = \"+\"")));
+        let warnings = format!("{warnings:?}");
+        assert_eq!(warnings.contains("send_file"), warns, "{request}");
+        assert!(!warnings.contains("hunter2"), "{warnings}");
+    }
+}
+
+/// The fake host, with the real one's request files.
+struct WithFiles;
+
+impl crate::Environment for WithFiles {
+    fn interface_exists(&self, name: &str) -> bool {
+        crate::fixtures::FakeHost.interface_exists(name)
+    }
+
+    fn read_keys(&self, _: &std::path::Path) -> Result<Vec<crate::ClusterKey>, crate::keys::KeyFileError> {
+        crate::fixtures::FakeHost.read_keys("cluster.key".as_ref())
+    }
+
+    fn read_request(&self, path: &std::path::Path) -> std::io::Result<crate::RequestFile> {
+        crate::System::default().read_request(path)
+    }
+}
+
+#[test]
+fn send_file_is_read_only_for_the_configuration_file_and_never_shown() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("request");
+    let parse = |name: &str| {
+        let health = with_health(&format!("kind = \"tcp\"\nsend_file = \"{name}\"\nexpect = \"+PONG\""));
+        crate::Config::parse(
+            &directory.path().join("phalanx.toml"),
+            &SMALL.replace(BACKEND, &health),
+            &WithFiles,
+        )
+    };
+    std::fs::write(&path, "AUTH hunter2\r\n").unwrap();
+    for (mode, warns) in [(0o644, true), (0o600, false)] {
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
+        assert_eq!(format!("{:?}", parse("request").unwrap().warnings).contains("chmod 600"), warns);
+    }
+    let service = parse("request").unwrap().services.remove(0);
+    let HealthKind::TcpExchange(exchange) = &service.health.as_ref().unwrap().kind else { panic!("TCP") };
+    assert_eq!(exchange.request(), b"AUTH hunter2\r\n");
+    let exported = json!(service.effective_definition()).to_string();
+    let shown = format!("{exported} {service:?}");
+    assert!(!shown.contains("hunter2") && !shown.contains("104, 117"), "{shown}");
+
+    let api = Validator { environment: Some(&WithFiles), ..Validator::default() };
+    let errors = api.service("web", &exported, Json).unwrap_err();
+    assert!(errors.len() == 1 && errors[0].message.contains("keep service web in the file"), "{errors:?}");
+
+    std::fs::write(&path, "AUTH changed\r\n").unwrap();
+    assert_ne!(parse("request").unwrap().services[0], service);
+    std::fs::write(&path, [b'x'; 1025]).unwrap();
+    for (name, reason) in
+        [("request", "1 to 1024 bytes"), ("absent", "cannot read"), (".", "not a regular file")]
+    {
+        let errors = parse(name).unwrap_err();
+        assert!(errors[0].message.contains(reason), "{errors:?}");
+    }
+}

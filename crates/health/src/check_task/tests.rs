@@ -163,8 +163,13 @@ async fn reason_names_the_vip_if_the_own_address_answers() {
 
 #[tokio::test]
 async fn interrupted_check_is_repeated_once_or_names_the_firewall() {
-    let http =
-        HealthKind::Http { tls: false, path: "/".into(), host: None, expect: ExpectedResponse::default() };
+    let http = HealthKind::Http {
+        tls: false,
+        method: phalanx_config::HttpMethod::Get,
+        path: "/".into(),
+        host: None,
+        expect: ExpectedResponse::default(),
+    };
     let mut running = Running::start(mock(Vip::Accepts), http.clone());
     assert!(!running.change().await.reason.contains("firewall"));
     assert_eq!(*lock(&running.network.connections), lock(&running.status).bad + 1);

@@ -2,17 +2,18 @@
 
 use std::fs::File;
 use std::io::{self, Read};
+use std::net::{IpAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 
 use crate::notes::{Location, Refusal};
 
-/// The size of the largest input file, in bytes. It is the limit of a configuration file.
-pub(crate) const MAX_BYTES: usize = 16_000_000;
+/// The size of the largest input, in bytes. It is the limit of a configuration file.
+pub const MAX_BYTES: usize = 16_000_000;
 
 /// The most files in one import. A site with one file per virtual server has far fewer.
 pub(crate) const MAX_FILES: usize = 20_000;
 
-/// The files that the input refers to.
+/// The files and the host names that the input refers to.
 pub trait Files {
     /// Returns the regular files that match a shell pattern, in alphabetical order.
     fn find(&self, pattern: &str) -> Vec<PathBuf>;
@@ -22,9 +23,13 @@ pub trait Files {
     fn canonical(&self, path: &Path) -> PathBuf {
         path.to_owned()
     }
+    /// Returns the addresses of a host name.
+    fn resolve(&self, _name: &str) -> io::Result<Vec<IpAddr>> {
+        Err(io::ErrorKind::NotFound.into())
+    }
 }
 
-/// The host's file system.
+/// The host's file system and resolver.
 #[derive(Clone, Copy, Debug)]
 pub struct Disk;
 
@@ -52,6 +57,10 @@ impl Files for Disk {
     fn canonical(&self, path: &Path) -> PathBuf {
         path.canonicalize().unwrap_or_else(|_| path.to_owned())
     }
+
+    fn resolve(&self, name: &str) -> io::Result<Vec<IpAddr>> {
+        Ok((name, 0).to_socket_addrs()?.map(|socket| socket.ip()).collect())
+    }
 }
 
 /// An empty file system, for input that must not cause any file to be read.
@@ -73,6 +82,11 @@ pub fn read_limited(reader: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     reader.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes)?;
     Ok(bytes)
+}
+
+/// Returns the files that HAProxy reads of a directory: those that end in `.cfg` and are not hidden, by name.
+pub fn configuration_files(directory: &Path) -> Vec<PathBuf> {
+    Disk.find(&format!("{}/*.cfg", glob::Pattern::escape(&directory.to_string_lossy())))
 }
 
 /// Returns a file's text, with LF line endings. Bytes that are not UTF-8, as in the comments of old files, become U+FFFD.

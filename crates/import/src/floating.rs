@@ -160,7 +160,7 @@ pub(crate) fn import(
     }
     let whole = validator.document(&body).map_err(|reason| file.refuse(reason))?;
     let toml = if options.services_only { body.trim_start().to_owned() } else { whole };
-    Ok(Imported { toml, services: keys.len(), left_out })
+    Ok(Imported { toml, services: keys.len(), left_out, secret_files: Vec::new(), advice: None })
 }
 
 /// A port of a VIP that a virtual server has.

@@ -1,4 +1,4 @@
-//! Converts `keepalived.conf` and the output of `ipvsadm-save` to a Phalanx configuration.
+//! Converts `haproxy.cfg`, `keepalived.conf` and the output of `ipvsadm-save` to a Phalanx configuration.
 //!
 //! ```text
 //! keepalived ─┐                      convert            member, validate           render
@@ -6,7 +6,8 @@
 //! ipvsadm ────┘
 //! ```
 //!
-//! Where the machines run the servers themselves, `floating` takes the place of `convert`.
+//! Where the machines run the servers themselves, `floating` takes the place of `convert`. `haproxy` has its own steps up to
+//! `member`.
 //!
 //! Three rules hold for every input:
 //!
@@ -15,15 +16,18 @@
 //!   that also holds for behaviour that no line of the input mentions.
 //! - No password reaches the output, a note or a refusal.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use phalanx_config::Environment;
+use ipnet::IpNet;
+use phalanx_config::{Environment, SecretBytes};
 
 mod convert;
 mod files;
 mod floating;
 mod gateway;
+mod haproxy;
 mod ipvs;
 mod ipvsadm;
 mod keepalived;
@@ -36,7 +40,7 @@ mod service;
 mod tests;
 mod validate;
 
-pub use files::{Disk, Files, NoFiles, read_limited};
+pub use files::{Disk, Files, MAX_BYTES, NoFiles, configuration_files, read_limited};
 pub use ipvs::{FirewallMark, Ports};
 pub use notes::{Importance, Location, Note, Refusal};
 
@@ -70,6 +74,14 @@ pub struct Options {
     pub services_only: bool,
     /// The only real server of each virtual server is the machine itself.
     pub on_members: bool,
+    /// HAProxy only: the source prefix of each address family.
+    pub sources: Vec<IpNet>,
+    /// HAProxy only: the VIPs that `bind *` stands for. If empty, they are those of `keepalived`.
+    pub vips: Vec<IpAddr>,
+    /// HAProxy only: the `keepalived.conf` that has the VIPs, the interfaces and the seeds.
+    pub keepalived: Option<PathBuf>,
+    /// HAProxy only: the environment variables.
+    pub variables: BTreeMap<String, String>,
 }
 
 /// The load balancer that is being replaced.
@@ -108,38 +120,95 @@ pub struct Imported {
     pub services: usize,
     /// The number of services in the input that are not in it.
     pub left_out: usize,
+    /// The files that the configuration's `send_file` fields name. The caller must write them.
+    pub secret_files: Vec<SecretFile>,
+    /// Lines for the summary, on how to keep serving what is left out.
+    pub advice: Option<String>,
+}
+
+/// A check's request that may have a password.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SecretFile {
+    /// The path, which is beside the key file.
+    pub path: PathBuf,
+    /// The request.
+    pub content: SecretBytes,
 }
 
 /// Converts `input` to a configuration that is valid on `host`. Included files come from `files`.
 pub fn import(input: Input<'_>, options: &Options, files: &dyn Files, host: &dyn Environment) -> Outcome {
+    import_all(&[input], options, files, host)
+}
+
+/// Like [`import`], for all files that HAProxy reads, in their order. The other formats have one file.
+pub fn import_all(
+    inputs: &[Input<'_>],
+    options: &Options,
+    files: &dyn Files,
+    host: &dyn Environment,
+) -> Outcome {
+    let Some(first) = inputs.first() else {
+        return Outcome { notes: Vec::new(), result: Err(Refusal::of_options("there is no file to import")) };
+    };
     let mut notes = Notes::default();
-    let result = run(input, options, files, host, &mut notes);
-    match limits::check(notes.count(), limits::MAX_NOTES, "notes", &Location::file(input.path)) {
+    let result = run(inputs, options, files, host, &mut notes);
+    match limits::check(notes.count(), limits::MAX_NOTES, "notes", &Location::file(first.path)) {
         Ok(()) => Outcome { notes: notes.into_sorted(), result },
         Err(refusal) => Outcome { notes: Vec::new(), result: Err(refusal) },
     }
 }
 
 fn run(
-    input: Input<'_>,
+    inputs: &[Input<'_>],
     options: &Options,
     files: &dyn Files,
     host: &dyn Environment,
     notes: &mut Notes,
 ) -> Result<Imported, Refusal> {
-    let file = Location::file(input.path);
-    let text = files::decode(input.bytes, &file)?;
-    let director = if ipvsadm::is_rules(&text) {
-        ipvsadm::read(&text, &file, files, notes)?
+    let mut texts = Vec::new();
+    let mut bytes = 0;
+    for input in inputs {
+        let file = Location::file(input.path);
+        let text = files::decode(input.bytes, &file)?;
+        bytes += input.bytes.len();
+        limits::check(bytes, MAX_BYTES, "bytes", &file)?;
+        texts.push((file, text));
+    }
+    if texts.iter().any(|(_, text)| haproxy::is_haproxy(text)) {
+        return haproxy::import(&texts, options, files, host, notes);
+    }
+    if let Some((second, _)) = texts.get(1) {
+        return Err(second.refuse("only HAProxy's configuration can be in several files"));
+    }
+    if !options.sources.is_empty() || !options.vips.is_empty() || options.keepalived.is_some() {
+        return Err(texts[0]
+            .0
+            .refuse("found no section of HAProxy, which --source, --vip and --keepalived are for"));
+    }
+    import_director(&texts[0].1, inputs[0].path, options, files, host, notes)
+}
+
+/// Imports `keepalived.conf` or IPVS rules.
+fn import_director(
+    text: &str,
+    path: &Path,
+    options: &Options,
+    files: &dyn Files,
+    host: &dyn Environment,
+    notes: &mut Notes,
+) -> Result<Imported, Refusal> {
+    let file = Location::file(path);
+    let director = if ipvsadm::is_rules(text) {
+        ipvsadm::read(text, &file, files, notes)?
     } else {
-        keepalived::read(&text, input.path, options, files, host, notes)?
+        keepalived::read(text, path, options, files, host, notes)?
     };
     if director.is_on_members {
         return floating::import(&director, options, host, &file, notes);
     }
     if director.virtual_servers.is_empty() && director.unusable == 0 {
         return Err(
-            file.refuse("found neither a virtual_server nor a vrrp_instance, nor a rule of ipvsadm-save")
+            file.refuse("found neither a virtual_server nor a vrrp_instance, nor a rule of ipvsadm-save, nor a section of HAProxy")
         );
     }
     if options.on_members {
@@ -168,5 +237,5 @@ fn run(
         whole
     };
     let left_out = convert::expected(&director, options) - services.len();
-    Ok(Imported { toml, services: services.len(), left_out })
+    Ok(Imported { toml, services: services.len(), left_out, secret_files: Vec::new(), advice: None })
 }

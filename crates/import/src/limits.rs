@@ -29,6 +29,10 @@ pub(crate) const MAX_NOTES: usize = 100_000;
 /// with an invalid backend each.
 pub(crate) const MAX_VALIDATED_BYTES: usize = 40_000_000;
 
+/// The most words and address ranges that HAProxy's rules are evaluated on, for all services together. That is enough for
+/// 100 services with a list of 10,000 clients each.
+pub(crate) const MAX_RULE_STEPS: usize = 10_000_000;
+
 /// Refuses the input if `count` is above `limit`. `unit` says what they count.
 pub(crate) fn check(count: usize, limit: usize, unit: &str, location: &Location) -> Result<(), Refusal> {
     if count > limit {

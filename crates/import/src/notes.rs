@@ -189,6 +189,20 @@ impl Notes {
         locations.insert(location.clone());
     }
 
+    /// Adds the notes of `other`.
+    pub(crate) fn extend(&mut self, other: &Self) {
+        for ((_, message), locations) in &other.changes {
+            locations.iter().for_each(|location| self.add(location, message.clone()));
+        }
+        for (why, (subjects, locations)) in &other.harmless {
+            let own = self.harmless.entry(why).or_default();
+            let before = own.0.len();
+            own.0.extend(subjects.iter().cloned());
+            own.1.extend(locations.iter().cloned());
+            self.subjects += own.0.len() - before;
+        }
+    }
+
     /// Returns the number of distinct notes. Above [`MAX_NOTES`] no more are kept, so the import must be refused.
     pub(crate) fn count(&self) -> usize {
         self.changes.len() + self.subjects

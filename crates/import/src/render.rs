@@ -11,6 +11,7 @@ use crate::ipvs::{Check, HttpProbe, Method, Probe, Program, UdpProbe};
 use crate::service::{Backend, Service};
 
 pub(crate) mod floating;
+pub(crate) mod haproxy;
 
 /// The settings of the `[member]` and `[forwarder]` sections.
 #[derive(Clone)]
@@ -203,14 +204,18 @@ impl Toml {
         self.field("kind", if probe.tls { "https" } else { "http" });
         self.field("path", &*probe.path);
         self.optional("host", probe.host.as_deref());
+        self.statuses(&probe.statuses);
+        self.optional("expect_body", probe.body.as_deref());
+        self.optional("expect_md5", probe.md5.as_deref());
+    }
+
+    fn statuses(&mut self, statuses: &[(u16, u16)]) {
         let range = |&(first, last): &(u16, u16)| -> Value {
             if first == last { number(first) } else { format!("{first}-{last}").into() }
         };
-        match &probe.statuses[..] {
+        match statuses {
             [only] => self.field("expect_status", range(only)),
             several => self.field("expect_status", several.iter().map(range).collect::<Vec<_>>()),
         }
-        self.optional("expect_body", probe.body.as_deref());
-        self.optional("expect_md5", probe.md5.as_deref());
     }
 }

@@ -11,6 +11,7 @@ use crate::{Disk, Files, Input, NoFiles, Note, Options, Outcome, import};
 mod checks;
 mod defaults;
 mod floating;
+mod haproxy;
 mod hosts;
 mod large_input;
 mod mutations;

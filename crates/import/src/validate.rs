@@ -45,6 +45,12 @@ impl<'a> Validator<'a> {
         errors.find(|error| error.field.starts_with("member.")).map(|error| error.message)
     }
 
+    /// Returns the first error in the source prefix of these services.
+    pub(crate) fn source_problem(&self, services: &str) -> Option<String> {
+        let mut errors = self.errors(&format!("{}{services}", self.header)).into_iter();
+        errors.find(|error| error.field == "service.source").map(|error| error.message)
+    }
+
     /// Returns the services without the parts that are invalid.
     pub(crate) fn accepted(
         &self,
@@ -130,7 +136,7 @@ impl<'a> Validator<'a> {
         self.spent.get() > MAX_VALIDATED_BYTES
     }
 
-    fn check_budget(&self, location: &Location) -> Result<(), Refusal> {
+    pub(crate) fn check_budget(&self, location: &Location) -> Result<(), Refusal> {
         if self.is_exhausted() {
             let message =
                 "too many services or backends are invalid: correct those in the notes, or import in parts";

@@ -74,7 +74,7 @@ pub enum Command {
     ///
     /// Run it once, and copy both files to the other members. It never overwrites a configuration or a key.
     Init(crate::init::InitArgs),
-    /// Convert keepalived.conf or the output of ipvsadm-save to a configuration.
+    /// Convert haproxy.cfg, keepalived.conf or the output of ipvsadm-save to a configuration.
     ///
     /// Prints the configuration to stdout, and to stderr notes on what behaves differently, then a summary of the rest. The members start
     /// without advertising their VIPs. If the cluster's key file does not exist, it is created.

@@ -1,13 +1,18 @@
-//! `phalanx import`: prints the configuration that corresponds to `keepalived.conf` or to IPVS rules.
+//! `phalanx import`: prints the configuration that corresponds to `haproxy.cfg`, `keepalived.conf` or to IPVS rules.
 
 use std::fs;
-use std::io::{self, IsTerminal as _};
+use std::io::{self, IsTerminal as _, Write as _};
 use std::net::IpAddr;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use ipnet::IpNet;
 use phalanx_config::{System, counted, keys, printable};
-use phalanx_import::{Disk, Files as _, FirewallMark, Input, Options, Previous, read_limited};
+use phalanx_import::{
+    Disk, Files as _, FirewallMark, Input, MAX_BYTES, Options, Previous, SecretFile, configuration_files,
+    read_limited,
+};
 
 use crate::check::FASTER_FORWARDER;
 use crate::output::{EXIT_USAGE, print, print_error};
@@ -15,9 +20,18 @@ use crate::output::{EXIT_USAGE, print, print_error};
 /// The options of `phalanx import`.
 #[derive(Debug, clap::Args)]
 pub struct ImportArgs {
-    /// keepalived.conf, or the output of `ipvsadm-save -n` [default: standard input]
+    /// HAProxy's files or directories, keepalived.conf, or the output of `ipvsadm-save -n` [default: standard input]
     #[arg(value_name = "FILE")]
-    file: Option<PathBuf>,
+    files: Vec<PathBuf>,
+    /// HAProxy only, and required: 8 or 16 spare addresses for source NAT, such as 10.0.1.224/29. One for each address family.
+    #[arg(long, value_name = "PREFIX", value_delimiter = ',')]
+    source: Vec<IpNet>,
+    /// HAProxy only: the keepalived.conf that has the VIPs, the interfaces and the members' addresses.
+    #[arg(long, value_name = "FILE")]
+    keepalived: Option<PathBuf>,
+    /// HAProxy only: the VIPs that `bind *` stands for, separated by commas [default: those of --keepalived]
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
+    vip: Vec<IpAddr>,
     /// The members' addresses, separated by commas [default: VRRP's unicast peers, or else this host]
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
     seeds: Vec<String>,
@@ -45,7 +59,7 @@ pub struct ImportArgs {
     /// The cluster's name.
     #[arg(long, default_value = "phalanx")]
     name: String,
-    /// The cluster's key file, which is created if it does not exist.
+    /// The cluster's key file, which is created if it does not exist. Checks' requests with a password are written beside it.
     #[arg(long, value_name = "FILE", default_value = "/etc/phalanx/cluster.key")]
     key_file: PathBuf,
     /// Print only the services, for `phalanx apply` on an existing cluster. No key is created.
@@ -68,7 +82,7 @@ pub(crate) fn command(args: ImportArgs) -> ExitCode {
 }
 
 fn import(args: ImportArgs) -> Result<String, String> {
-    let (path, bytes) = read(args.file)?;
+    let files = read_all(args.files)?;
     let options = Options {
         name: args.name,
         key_file: std::path::absolute(&args.key_file).unwrap_or(args.key_file),
@@ -85,9 +99,15 @@ fn import(args: ImportArgs) -> Result<String, String> {
         config_id: args.config_id.unwrap_or_else(short_host_name),
         services_only: args.services_only,
         on_members: args.on_members,
+        sources: args.source,
+        vips: args.vip.iter().map(IpAddr::to_canonical).collect(),
+        keepalived: args.keepalived,
+        variables: std::env::vars_os()
+            .map(|(name, value)| (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned()))
+            .collect(),
     };
-    let outcome =
-        phalanx_import::import(Input { path: &path, bytes: &bytes }, &options, &Disk, &System::default());
+    let inputs: Vec<Input<'_>> = files.iter().map(|(path, bytes)| Input { path, bytes }).collect();
+    let outcome = phalanx_import::import_all(&inputs, &options, &Disk, &System::default());
     for note in &outcome.notes {
         print_error(&note.to_string());
     }
@@ -99,6 +119,8 @@ fn import(args: ImportArgs) -> Result<String, String> {
         let services = counted(imported.left_out, "service is", "services are");
         print_error(&format!("warning: {services} left out: see the notes before you switch the traffic"));
     }
+    imported.advice.iter().flat_map(|advice| advice.lines()).for_each(print_error);
+    imported.secret_files.iter().for_each(provide_request);
     if !options.services_only {
         provide_key(&options.key_file);
         print_error(&format!("note: {FASTER_FORWARDER}."));
@@ -107,6 +129,33 @@ fn import(args: ImportArgs) -> Result<String, String> {
         );
     }
     Ok(imported.toml)
+}
+
+/// Returns the name and content of each file, with a directory's files in its place. It stops after too many bytes.
+fn read_all(paths: Vec<PathBuf>) -> Result<Vec<(PathBuf, Vec<u8>)>, String> {
+    if paths.is_empty() {
+        return Ok(vec![read(None)?]);
+    }
+    let mut files = Vec::new();
+    let mut size = 0;
+    for path in paths {
+        let found = if path.is_dir() { configuration_files(&path) } else { vec![path.clone()] };
+        if found.is_empty() {
+            return Err(format!(
+                "{}: error: no file in the directory ends in .cfg.",
+                printable(&path.to_string_lossy())
+            ));
+        }
+        for path in found {
+            let (path, bytes) = read(Some(path))?;
+            size += bytes.len();
+            files.push((path, bytes));
+            if size > MAX_BYTES {
+                return Ok(files);
+            }
+        }
+    }
+    Ok(files)
 }
 
 /// Returns the input's name and content.
@@ -145,6 +194,30 @@ fn provide_key(path: &Path) {
             ),
         },
     );
+}
+
+/// Creates a check's request file, which only its owner can read. It replaces no file, because a member may be using that.
+fn provide_request(SecretFile { path, content }: &SecretFile) {
+    let write = || {
+        path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        let mut file = fs::File::options().write(true).create_new(true).mode(0o600).open(path)?;
+        file.write_all(&content.0).inspect_err(|_| drop(fs::remove_file(path)))
+    };
+    let shown = printable(&path.to_string_lossy());
+    print_error(&match write() {
+        Ok(()) => format!(
+            "wrote a check's request to {shown}: copy it to every member, and keep it readable only by its owner"
+        ),
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+            format!(
+                "warning: cannot write {shown} ({error}): import as root, or choose another directory with --key-file"
+            )
+        }
+        Err(_) if Disk.read(path).is_ok_and(|found| found == content.0) => return,
+        Err(_) => format!(
+            "warning: {shown} exists and does not have the check's request: remove it, and import again"
+        ),
+    });
 }
 
 /// Returns the host's name without its domain, which is keepalived's default for `--config-id`.

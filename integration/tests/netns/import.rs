@@ -4,6 +4,8 @@ use std::process::Command;
 
 use phalanx_integration::{FLOWS, Site, answers, program, text};
 
+mod haproxy;
+
 #[test]
 fn imported_virtual_server_serves_clients_from_its_healthy_real_servers() {
     let mut site = Site::builder(1).build();

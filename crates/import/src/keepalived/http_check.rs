@@ -120,7 +120,7 @@ fn body(url: &Statement, reader: &mut Reader<'_>) -> Option<String> {
     text
 }
 
-fn literal(pattern: &str) -> Option<String> {
+pub(crate) fn literal(pattern: &str) -> Option<String> {
     let HirKind::Literal(literal) = regex_syntax::parse(pattern).ok()?.into_kind() else { return None };
     String::from_utf8(literal.0.into()).ok().filter(|text| !text.contains(char::REPLACEMENT_CHARACTER))
 }

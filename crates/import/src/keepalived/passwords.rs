@@ -33,7 +33,7 @@ const CURL_FLAGS: &str = "#012346aBfgGiIjJklLnNOpqRsSvZ";
 
 /// The passwords that the input has in places meant for them.
 #[derive(Default)]
-pub(super) struct Passwords(HashSet<String>);
+pub(crate) struct Passwords(HashSet<String>);
 
 impl Passwords {
     pub(super) fn insert(&mut self, word: &str) {
@@ -61,7 +61,7 @@ impl Passwords {
     }
 
     /// Returns true if the text has a known password, `user:password@`, or a parameter such as `token=`.
-    pub(super) fn in_url(&self, text: &str) -> bool {
+    pub(crate) fn in_url(&self, text: &str) -> bool {
         let names_credential = |parameter: &str| {
             parameter.split_once('=').is_some_and(|(name, _)| is_credential(name) && !name.contains("file"))
         };
@@ -103,7 +103,7 @@ fn is_curl_user_option(word: &str) -> bool {
 }
 
 /// Returns true if an option, variable or parameter of this name probably holds a credential.
-pub(super) fn is_credential(name: &str) -> bool {
+pub(crate) fn is_credential(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     NAMES.iter().any(|part| name.contains(part)) || ["key", "pw"].contains(&name.trim_start_matches('-'))
 }

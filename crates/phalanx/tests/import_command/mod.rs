@@ -54,3 +54,27 @@ fn standard_input_is_read_and_a_refusal_writes_nothing() {
     assert!(text(&refused.stderr).starts_with("<stdin>:2: error: "), "{refused:?}");
     assert!(!key.exists());
 }
+
+#[test]
+fn haproxy_directory_is_read_in_order_and_the_password_goes_to_a_file() {
+    use std::os::unix::fs::PermissionsExt as _;
+    let directory = Directory::new("import-haproxy");
+    let path = |name: &str| directory.0.join(name);
+    let section = "listen cache\nbind :6379\ntcp-check send AUTH\\ hunter2\\r\\n\ntcp-check expect string +OK\n\
+                   option tcp-check\nserver a 203.0.113.21 check\n";
+    for (name, text) in
+        [("2.cfg", section), ("1.cfg", "defaults\nretries 7\n"), ("3.bak", "{{"), (".4.cfg", "{{")]
+    {
+        fs::write(path(name), text).expect("write");
+    }
+    let key = path("cluster.key");
+    let options = ["--vip", "198.51.100.1", "--source", "203.0.113.224/29", "--key-file", show(&key)];
+    let imported = phalanx(&[&["import", show(&directory.0)], &options[..]].concat());
+    assert!(text(&imported.stdout).contains("retries = 7"), "{imported:?}");
+    assert_eq!(fs::read(path("cache.request")).expect("the request"), b"AUTH hunter2\r\n");
+    assert_eq!(fs::metadata(path("cache.request")).expect("the request").permissions().mode() & 0o777, 0o600);
+    fs::write(path("phalanx.toml"), &imported.stdout).expect("write");
+    let checked = phalanx(&["check", "--show", show(&path("phalanx.toml"))]);
+    assert!(checked.status.success() && text(&checked.stdout).contains("send_file"), "{checked:?}");
+    assert!(!format!("{imported:?} {checked:?}").contains("hunter2"));
+}

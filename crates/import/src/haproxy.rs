@@ -1,0 +1,208 @@
+//! Converts `haproxy.cfg` to `snat` services. References are to the manual and the sources of HAProxy 2.6.
+//!
+//! ```text
+//! words, conditionals ─► sections ─► proxy ─► listeners, route, pool ─► convert ─► validate ─► render
+//! ```
+//!
+//! A setting whose absence could change which clients reach which servers is an [`Obstacle`], and so is an unknown keyword:
+//! its section is left out whole. Any other difference gets a note. Notes quote keywords and names, but no values.
+
+use std::collections::{BTreeSet, HashSet};
+use std::net::IpAddr;
+use std::path::Path;
+
+use ipnet::IpNet;
+use phalanx_config::Environment;
+
+use crate::files::{Files, MAX_BYTES};
+use crate::ipvs::{Director, Ports};
+use crate::notes::{At, Location, Notes, Refusal};
+use crate::validate::Validator;
+use crate::{Imported, Options, SecretFile, limits, member, render};
+
+mod address_set;
+pub(crate) mod balance;
+mod bind;
+pub(crate) mod check;
+mod check_lines;
+mod conditionals;
+pub(crate) mod convert;
+mod http_check;
+mod keywords;
+mod listeners;
+mod names;
+pub(crate) mod pool;
+pub(crate) mod probe;
+mod proxies;
+mod proxy;
+mod resolver;
+mod route;
+mod rules;
+mod sections;
+mod server;
+mod tcp_check;
+mod values;
+mod vips;
+mod words;
+
+use convert::{Converted, Service};
+use probe::{Probe, Request};
+pub(crate) use sections::is_haproxy;
+
+/// The reason why a section is left out, at the line that causes it.
+type Obstacle = At<String>;
+
+/// `texts` has at least one file.
+pub(crate) fn import(
+    texts: &[(Location, String)],
+    options: &Options,
+    files: &dyn Files,
+    host: &dyn Environment,
+    notes: &mut Notes,
+) -> Result<Imported, Refusal> {
+    if options.previous.is_some() || !options.marks.is_empty() || options.on_members {
+        return Err(Refusal::of_options(
+            "--previous, --fwmark and --on-members do not apply to HAProxy's files",
+        ));
+    }
+    let file = &texts[0].0;
+    let sections = sections::read(texts, &options.variables, notes)?;
+    let proxies = proxies::Proxies::read(&sections)?;
+    let mut director = vips::director(options, files, host, notes)?;
+    let directory = options.key_file.parent().unwrap_or(Path::new(""));
+    let mut converted = convert::services(&proxies, &vips::all(&director, options), directory, files, notes)?;
+    let nothing =
+        || file.refuse("no frontend or listen section can be imported; the notes above give the reasons");
+    if converted.services.is_empty() {
+        return Err(nothing());
+    }
+    vips::require_addresses(&converted.services, options)?;
+
+    let used: HashSet<IpAddr> = converted.services.iter().map(|service| service.socket.ip()).collect();
+    director.floating.iter_mut().for_each(|floating| floating.is_vip = used.contains(&floating.address));
+    let options =
+        &Options { answer_arp: options.answer_arp || options.route_table.is_none(), ..options.clone() };
+    let member = member::settings_for(&director, &[], &used, options, host, notes)?;
+    let interfaces = member::vip_interfaces(&director, &member, host, notes);
+    let validator = Validator::new(render::header(&member, options), host);
+    let mut body = String::new();
+    for service in std::mem::take(&mut converted.services) {
+        let vip = service.socket.ip();
+        let source = options.sources.iter().find(|source| source.addr().is_ipv4() == vip.is_ipv4());
+        let text = source.map(|source| render::haproxy::service(&service, *source, interfaces.get(&vip)));
+        match accepted(text, &validator)? {
+            Ok(text) => {
+                body += &text;
+                limits::check(body.len(), MAX_BYTES, "bytes of configuration", &service.location)?;
+                converted.services.push(service);
+            }
+            Err(why) => {
+                notes.lost(&service.location, format!("{} on {}", service.section, service.socket), why);
+                validator.check_budget(&service.location)?;
+                converted.left_out += 1;
+                converted.remaining.push((vip, Ports::One(service.socket.port())));
+            }
+        }
+    }
+    if converted.services.is_empty() {
+        return Err(nothing());
+    }
+    let whole = validator.document(&body).map_err(|reason| file.refuse(reason))?;
+    note_cluster(&converted, &director, options, file, notes);
+    if member.is_alone && !options.services_only {
+        notes.review(
+            file,
+            format!("the only seed is this host ({}): name all members with --seeds", member.seeds[0]),
+        );
+    }
+    Ok(Imported {
+        toml: if options.services_only { body.trim_start().to_owned() } else { whole },
+        services: converted.services.len(),
+        left_out: converted.left_out,
+        secret_files: secret_files(&converted.services, options, notes),
+        advice: advice(&converted),
+    })
+}
+
+/// Returns a service's text if the configuration reader accepts it, or else the reason. An invalid `--source` ends the import.
+fn accepted(text: Option<String>, validator: &Validator<'_>) -> Result<Result<String, String>, Refusal> {
+    let Some(text) = text else { return Ok(Err("no --source has the address family of its VIP".to_owned())) };
+    let Err(why) = validator.document(&text) else { return Ok(Ok(text)) };
+    match validator.source_problem(&text) {
+        Some(why) => Err(Refusal::of_options(format!("--source does not fit: {why}"))),
+        None => Ok(Err(why)),
+    }
+}
+
+/// Notes what changes for all services.
+fn note_cluster(
+    converted: &Converted,
+    director: &Director,
+    options: &Options,
+    file: &Location,
+    notes: &mut Notes,
+) {
+    vips::note_advertising(&converted.services, director, options, notes);
+    let sources: Vec<String> = options.sources.iter().map(IpNet::to_string).collect();
+    let what = format!(
+        "the servers must admit {} and the members' addresses; packets for a VIP bypass the members' firewalls, so copy \
+         their client rules to allowed_sources",
+        sources.join(", ")
+    );
+    notes.review_traffic(file, what);
+    notes.review(
+        file,
+        "the weights are HAProxy's, so give a backend that you add a weight: Phalanx's default is 100, not 1",
+    );
+}
+
+fn secret_files(services: &[Service], options: &Options, notes: &mut Notes) -> Vec<SecretFile> {
+    let mut found = Vec::new();
+    let mut paths = HashSet::new();
+    for service in services {
+        for check in service.pool.backends.iter().filter_map(|backend| backend.check.as_ref()) {
+            let Probe::Exchange { send: Some(Request::File(file)), .. } = &*check.probe else { continue };
+            if paths.insert(&file.path) {
+                found.push(file.clone());
+            }
+            if options.services_only {
+                let what = "the check's request may have a password, and `phalanx apply` refuses send_file, so put this \
+                            service into the configuration file";
+                notes.review_traffic(&service.location, what);
+            }
+        }
+    }
+    found
+}
+
+/// Says how HAProxy keeps serving the sections that are left out, if the members take their VIP.
+fn advice(converted: &Converted) -> Option<String> {
+    /// More would hide the rest of the summary.
+    const MAX_LISTED: usize = 20;
+    let used: BTreeSet<IpAddr> = converted.services.iter().map(|service| service.socket.ip()).collect();
+    let mut remaining = Vec::new();
+    for &(address, ports) in &converted.remaining {
+        // Without --vip and --keepalived, `bind *` is still unspecified.
+        let is_covered = |vip: &&IpAddr| {
+            **vip == address || (address.is_unspecified() && vip.is_ipv4() == address.is_ipv4())
+        };
+        remaining.extend(used.iter().filter(is_covered).map(|vip| (*vip, ports)));
+        if remaining.len() > limits::MAX_SERVICES {
+            break;
+        }
+    }
+    let (address, ports) = *remaining.first()?;
+    let mut list: Vec<String> =
+        remaining.iter().take(MAX_LISTED).map(|(address, ports)| format!("{address} port {ports}")).collect();
+    if remaining.len() > MAX_LISTED {
+        list.push(format!("{} more", remaining.len() - MAX_LISTED));
+    }
+    Some(format!(
+        "the members take all packets for a VIP. To keep the sections that are left out, run HAProxy with those on every \
+         member, with net.ipv4.ip_nonlocal_bind = 1 or its IPv6 counterpart, and add a service like this one for each of {}:\n{}\n\
+         if a server of an imported service runs on a member, use method \"snat\" instead, with the members' addresses as \
+         the backends: HAProxy must then listen on those, and sees the source prefix in place of its clients",
+        list.join(", "),
+        render::haproxy::on_members(address, ports).trim_end()
+    ))
+}

@@ -1,0 +1,167 @@
+//! Converts the settings that choose a server: `balance`, `stick`, `slowstart` and `retries`.
+
+use std::time::Duration;
+
+use phalanx_config::MAX_AFFINITY_TIMEOUT;
+
+use super::keywords::PAYLOAD;
+use super::proxy::Proxy;
+use super::sections::Line;
+use super::{Obstacle, values};
+use crate::notes::{Location, Notes};
+
+/// HAProxy's default of `retries`.
+const RETRIES: u32 = 3;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Choice {
+    Hash,
+    LeastConnections,
+    /// The first usable server takes all connections.
+    First,
+    /// Client affinity, with its timeout.
+    Client(Option<Duration>),
+}
+
+pub(crate) struct Balance {
+    pub(crate) choice: Choice,
+    pub(crate) slow_start: Option<Duration>,
+    pub(crate) retries: u32,
+}
+
+pub(super) fn read(proxy: &Proxy<'_>, section: &Location, notes: &mut Notes) -> Result<Balance, Obstacle> {
+    let location = proxy.balance.map_or(section, |line| &line.location);
+    let mut choice = proxy.balance.map_or(Ok(Choice::Hash), |line| algorithm(line, proxy))?;
+    if let Some(timeout) = stickiness(proxy, notes)? {
+        match choice {
+            Choice::First => {
+                return Err(location.with("it combines balance first with a stick table".to_owned()));
+            }
+            Choice::LeastConnections => {
+                notes.rerouted(
+                    location,
+                    "a hash chooses a client's first backend, because affinity excludes least connections",
+                );
+            }
+            _ => {}
+        }
+        choice = Choice::Client(Some(timeout));
+    }
+    match choice {
+        Choice::Hash => {
+            let why = "a hash of the connection chooses the backend, so the shares are even only for many connections";
+            notes.harmless(location, "round robin becomes hashing", why);
+        }
+        Choice::First => {
+            notes.changed(location, "all servers but the first become spares, which are used in their order")
+        }
+        Choice::Client(_) => {
+            notes.rerouted(location, "client affinity may give a client another backend than HAProxy did")
+        }
+        Choice::LeastConnections => {}
+    }
+    Ok(Balance {
+        choice,
+        slow_start: slow_start(proxy, choice, notes)?,
+        retries: retries(proxy, choice, section, notes)?,
+    })
+}
+
+fn algorithm(line: &Line, proxy: &Proxy<'_>) -> Result<Choice, Obstacle> {
+    let words = line.words();
+    match (words.get(1).and_then(|word| word.split('(').next()), words.get(2)) {
+        // Those that need an HTTP request fall back to round robin in mode tcp.
+        (None | Some("roundrobin" | "static-rr" | "random" | "uri" | "url_param" | "hdr"), _) => {
+            Ok(Choice::Hash)
+        }
+        (Some("leastconn"), _) => Ok(Choice::LeastConnections),
+        (Some("source"), _) | (Some("hash"), Some(&"src")) => Ok(Choice::Client(None)),
+        (Some("first"), _) if proxy.servers.iter().any(|server| server.options.has("maxconn")) => {
+            Err(line.obstacle("it fills each server up to its maxconn, and Phalanx has no such limit"))
+        }
+        (Some("first"), _) => Ok(Choice::First),
+        (Some("rdp-cookie"), _) => Err(line.obstacle(PAYLOAD)),
+        _ => Err(line.obstacle("Phalanx has no counterpart of its algorithm")),
+    }
+}
+
+/// Returns how long a stick table keeps a client on its server.
+fn stickiness(proxy: &Proxy<'_>, notes: &mut Notes) -> Result<Option<Duration>, Obstacle> {
+    let mut matches = false;
+    let mut stores = false;
+    for line in &proxy.sticks {
+        match line.words()[1..] {
+            [rule @ ("on" | "match" | "store-request"), "src"] => {
+                matches |= rule != "store-request";
+                stores |= rule != "match";
+            }
+            [_, "dst" | "dst_port", ..] => {
+                let why = "its stick table keeps all clients on one server, even after another recovers: for one writer, \
+                           use backup servers, and set on_recovery = \"manual\" after the import";
+                return Err(line.obstacle(why));
+            }
+            [_, "src", ..] => {
+                return Err(line.obstacle("its stick rule has a condition or another section's table"));
+            }
+            _ => return Err(line.obstacle("it sticks by more than the client's address")),
+        }
+    }
+    let Some(table) = proxy.stick_table.filter(|_| matches && stores) else { return Ok(None) };
+    let words = table.words();
+    let expire = words.windows(2).find(|pair| pair[0] == "expire").map(|pair| values::time(pair[1], table));
+    let range = Duration::from_secs(1)..=MAX_AFFINITY_TIMEOUT;
+    Ok(Some(values::limited(
+        expire.unwrap_or(Ok(Duration::MAX))?,
+        range,
+        "affinity_timeout",
+        &table.location,
+        notes,
+    )))
+}
+
+fn slow_start(proxy: &Proxy<'_>, choice: Choice, notes: &mut Notes) -> Result<Option<Duration>, Obstacle> {
+    let mut times = Vec::new();
+    for set in proxy.servers.iter().filter_map(|server| server.options.get("slowstart")) {
+        times.push((values::time(set.value, set.line)?, &set.line.location));
+    }
+    let Some(&(longest, location)) = times.iter().max().filter(|(time, _)| !time.is_zero()) else {
+        return Ok(None);
+    };
+    if choice == Choice::Client(None) {
+        notes.left_out(
+            location,
+            "slowstart",
+            "with a hash of the client's address, each step would move clients",
+        );
+        return Ok(None);
+    }
+    if times.len() < proxy.servers.len() || times.iter().any(|(time, _)| *time != longest) {
+        notes.changed(location, "the longest slowstart applies to all backends");
+    }
+    let range = Duration::from_secs(1)..=Duration::from_secs(3600);
+    Ok(Some(values::limited(longest, range, "slow_start", location, notes)))
+}
+
+fn retries(
+    proxy: &Proxy<'_>,
+    choice: Choice,
+    section: &Location,
+    notes: &mut Notes,
+) -> Result<u32, Obstacle> {
+    let location = proxy.retries.map_or(section, |set| &set.line.location);
+    let count = proxy.retries.map_or(Ok(RETRIES), |set| values::number(set.value, set.line))?;
+    // Only `option redispatch` moves a client from its server, and a hash of its address would choose the same one again.
+    let stays =
+        choice == Choice::Client(None) || (matches!(choice, Choice::Client(_)) && !proxy.redispatches);
+    if count > 0 && stays {
+        notes.changed(
+            location,
+            "a client whose backend refuses it is refused at once, where HAProxy tries that server again",
+        );
+        return Ok(0);
+    }
+    if count > 0 && !proxy.redispatches {
+        notes.changed(location, "each retry goes to another backend, as with option redispatch");
+    }
+    Ok(values::limited(count, 0..=10, "retries", location, notes))
+}

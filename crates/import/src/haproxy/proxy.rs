@@ -1,0 +1,165 @@
+//! Collects the settings of a `frontend`, `backend` or `listen` section, with those that it inherits.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use super::bind::{self, Bind};
+use super::check_lines::CheckLines;
+use super::keywords::{self, Absence, TUNING};
+use super::sections::{Line, Section};
+use super::server::{self, Options, Server, Setting};
+use super::{Obstacle, values};
+use crate::notes::Notes;
+
+#[derive(Default)]
+pub(super) struct Proxy<'a> {
+    pub(super) is_disabled: bool,
+    /// The `mode` line, unless the mode is `tcp`.
+    pub(super) other_mode: Option<&'a Line>,
+    /// True if the section itself has a line for the statistics page or the metrics.
+    pub(super) has_statistics: bool,
+    pub(super) binds: Vec<Bind<'a>>,
+    pub(super) acls: HashMap<&'a str, Vec<&'a Line>>,
+    /// The `tcp-request` lines.
+    pub(super) rules: Vec<&'a Line>,
+    /// The `use_backend` lines, with their backends.
+    pub(super) switches: Vec<Setting<'a>>,
+    pub(super) default_backend: Option<Setting<'a>>,
+    /// The line that chooses the format of the connection log.
+    pub(super) log_format: Option<&'a Line>,
+    pub(super) has_no_log: bool,
+    pub(super) balance: Option<&'a Line>,
+    pub(super) sticks: Vec<&'a Line>,
+    pub(super) stick_table: Option<&'a Line>,
+    pub(super) retries: Option<Setting<'a>>,
+    pub(super) redispatches: bool,
+    pub(super) uses_all_backups: bool,
+    pub(super) connect_timeout: Option<Duration>,
+    pub(super) check_timeout: Option<Duration>,
+    pub(super) check: CheckLines<'a>,
+    pub(super) servers: Vec<Server<'a>>,
+    default_server: Options<'a>,
+    /// The reasons why the section cannot be imported, whatever its addresses are.
+    pub(super) obstacles: Vec<Obstacle>,
+    /// The notes that apply if the section is imported.
+    pub(super) notes: Notes,
+}
+
+impl<'a> Proxy<'a> {
+    pub(super) fn read(section: &'a Section, all: &'a [Section]) -> Self {
+        let chain = std::iter::successors(Some(section), |section| Some(&all[section.defaults?]));
+        let mut proxy = Self::default();
+        for section in Vec::from_iter(chain).into_iter().rev() {
+            proxy.has_statistics = false;
+            proxy.check.begin_section();
+            for line in &section.lines {
+                let result = proxy.line(line);
+                proxy.obstacles.extend(result.err());
+            }
+        }
+        for server in &proxy.servers {
+            server.options.note_absent(&mut proxy.notes, &mut proxy.obstacles);
+        }
+        if let Some(line) = proxy.other_mode {
+            let why = "its mode is not tcp, so HAProxy reads the payload, which Phalanx does not: if it needs no HTTP rule, set mode tcp in a copy";
+            proxy.obstacles = vec![line.obstacle(why)];
+        }
+        proxy
+    }
+
+    fn line(&mut self, line: &'a Line) -> Result<(), Obstacle> {
+        let words = line.words();
+        self.has_statistics |= words[0] == "stats" || words.contains(&"prometheus-exporter");
+        match words[..] {
+            ["mode", mode] => self.other_mode = (mode != "tcp").then_some(line),
+            ["disabled"] => self.is_disabled = true,
+            ["enabled"] => self.is_disabled = false,
+            ["bind", list, ref options @ ..] => {
+                self.binds.extend(bind::addresses(list, options, line));
+                bind::read_options(options, line, &mut self.notes)?;
+            }
+            ["acl", name, _, ..] => self.acls.entry(name).or_default().push(line),
+            ["tcp-request" | "tcp-response", "inspect-delay", _] => {
+                self.notes.harmless(&line.location, "inspect-delay", TUNING)
+            }
+            ["tcp-request", "connection" | "session" | "content", _, ..] => self.rules.push(line),
+            ["use_backend", value, ..] => self.switches.push(Setting { value, line }),
+            ["default_backend", value] => self.default_backend = Some(Setting { value, line }),
+            ["balance", ..] => self.balance = Some(line),
+            ["stick", ..] => self.sticks.push(line),
+            ["stick-table", ..] => self.stick_table = Some(line),
+            ["retries", value] => self.retries = Some(Setting { value, line }),
+            ["timeout", name, time] => self.timeout(name, values::time(time, line)?, line),
+            [old @ ("clitimeout" | "srvtimeout" | "contimeout"), time] => {
+                self.timeout(
+                    if old == "contimeout" { "connect" } else { "client" },
+                    values::time(time, line)?,
+                    line,
+                );
+            }
+            ["default-server", ref options @ ..] => self.default_server.read(options, line)?,
+            ["server", name, address, ref own @ ..] => {
+                let mut options = self.default_server.clone();
+                options.read(own, line)?;
+                self.servers.push(Server { name, address, line, options });
+            }
+            ["source", ..] if words.contains(&"usesrc") => return Err(line.obstacle(server::TRANSPARENT)),
+            ["source", ..] => self.notes.left_out(&line.location, "source", server::OTHER_SOURCE),
+            ["http-check" | "tcp-check", _, ..] => self.check.add_rule(line),
+            ["log-format", ..] => self.log_format = Some(line),
+            ["no", "log"] => self.has_no_log = true,
+            ["log", ..] => self.has_no_log = false,
+            ["redispatch"] => self.redispatches = true,
+            ["option", name, ..] => self.option(name, line)?,
+            ["no" | "default", "option", name, ..] => match name {
+                "redispatch" => self.redispatches = false,
+                "allbackups" => self.uses_all_backups = false,
+                "tcplog" | "httplog" => self.log_format = None,
+                _ => {}
+            },
+            _ => {
+                let absence =
+                    keywords::absence(words[0]).ok_or_else(|| line.obstacle(keywords::unknown(words[0])))?;
+                absence.report(keywords::named(words[0]), line, &mut self.notes)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn option(&mut self, name: &str, line: &'a Line) -> Result<(), Obstacle> {
+        match name {
+            "redispatch" => self.redispatches = line.words().get(2) != Some(&"0"),
+            "allbackups" => self.uses_all_backups = true,
+            // In mode tcp, HAProxy falls back to `tcplog`.
+            "tcplog" | "httplog" | "httpslog" => self.log_format = Some(line),
+            _ if name.ends_with("-check") || name.ends_with("chk") => {
+                self.check.set_option(line, &mut self.notes)
+            }
+            _ => {
+                let absence = keywords::absence(&format!("option-{name}"));
+                let absence = absence.unwrap_or(Absence::Noted("the import does not know it"));
+                absence.report(&format!("option {}", keywords::named(name)), line, &mut self.notes)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn timeout(&mut self, name: &str, time: Duration, line: &Line) {
+        // To HAProxy, 0 is no timeout.
+        let time = Some(time).filter(|time| !time.is_zero());
+        match name {
+            "check" => self.check_timeout = time,
+            "connect" => {
+                self.connect_timeout = time;
+                let why =
+                    "the client's own timeout applies, and members do not retry a server that is silent";
+                self.notes.left_out(&line.location, "timeout connect", why);
+            }
+            "client" | "server" | "tunnel" => {
+                let why = "members close no idle connection, so its ends must";
+                self.notes.left_out(&line.location, "the idle timeout", why);
+            }
+            _ => self.notes.harmless(&line.location, format!("timeout {}", keywords::named(name)), TUNING),
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Reads the options of `server` and `default-server` lines (configuration.txt §5.2).
+
+use std::collections::BTreeMap;
+
+use super::Obstacle;
+use super::keywords::{self, Absence, NO_LIMIT, PROXY_PROTOCOL, is_among};
+use super::sections::Line;
+use crate::notes::Notes;
+
+/// The options that the import reads, without and with a value.
+const FLAGS: &str = "agent-check backup check check-send-proxy check-ssl check-via-socks4 disabled ssl send-proxy \
+    send-proxy-v2 send-proxy-v2-ssl send-proxy-v2-ssl-cn";
+const SETTINGS: &str = "addr check-proto check-sni crt downinter fall fastinter init-addr inter maxconn namespace observe \
+    on-marked-down on-marked-up port resolvers rise slowstart socks4 source track usesrc verify weight";
+
+/// The options that matter only together with one of the above, or only to a proxy.
+const MINOR_FLAGS: &str =
+    "allow-0rtt force-sslv3 force-tlsv1* no-* non-stick ssl-reuse stick tfo tls-tickets";
+const MINOR_SETTINGS: &str = "agent-addr agent-inter agent-port agent-send alpn ca-file check-alpn ciphers ciphersuites \
+    cookie crl-file error-limit guid id init-state interface log-proto max-reuse maxqueue minconn npn on-error pool-* proto \
+    proxy-v2-options redir resolve-* sni ssl-max-ver ssl-min-ver tcp-ut verifyhost ws";
+
+/// The options that have no counterpart.
+const ABSENT: &[(&str, Absence)] = &[
+    ("send-proxy* check-send-proxy", Absence::Fatal(PROXY_PROTOCOL)),
+    ("ssl", Absence::Fatal("it encrypts the connections to a server, and Phalanx has no TLS")),
+    (
+        "agent-check",
+        Absence::Fatal("an agent sets a server's weight or state, and Phalanx has no agent check"),
+    ),
+    (
+        "socks4 check-via-socks4 namespace",
+        Absence::Fatal("it reaches a server through SOCKS or another namespace"),
+    ),
+    ("usesrc", Absence::Fatal(TRANSPARENT)),
+    ("maxconn", Absence::Noted(NO_LIMIT)),
+    ("source", Absence::Noted(OTHER_SOURCE)),
+    ("resolvers", Absence::Noted("Phalanx does not follow changes in DNS")),
+    ("observe", Absence::Noted("clients' errors do not fail a backend, unless you set eject_for")),
+    (
+        "on-marked-up",
+        Absence::Noted("when a server recovers, open connections stay on the spare until you drain it"),
+    ),
+    ("downinter", Absence::Noted("an unhealthy backend is checked at the usual interval")),
+];
+
+pub(super) const TRANSPARENT: &str =
+    "its servers see the client's address, which needs another method than snat";
+pub(super) const OTHER_SOURCE: &str =
+    "connections come from the source prefix, and checks from the members' addresses";
+
+/// An option's value, which is empty for a flag, and its line.
+#[derive(Clone, Copy)]
+pub(super) struct Setting<'a> {
+    pub(super) value: &'a str,
+    pub(super) line: &'a Line,
+}
+
+/// The options of a server, with those of the `default-server` lines before it.
+#[derive(Clone, Default)]
+pub(super) struct Options<'a>(BTreeMap<&'a str, Setting<'a>>);
+
+pub(super) struct Server<'a> {
+    pub(super) name: &'a str,
+    pub(super) address: &'a str,
+    pub(super) line: &'a Line,
+    pub(super) options: Options<'a>,
+}
+
+impl<'a> Options<'a> {
+    pub(super) fn get(&self, name: &str) -> Option<Setting<'a>> {
+        self.0.get(name).copied()
+    }
+
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.0.contains_key(name)
+    }
+
+    /// Adds the options in `words`, which override earlier ones.
+    pub(super) fn read(&mut self, mut words: &[&'a str], line: &'a Line) -> Result<(), Obstacle> {
+        while let Some(&name) = words.split_off_first() {
+            if name == "enabled" {
+                self.0.remove("disabled");
+            } else if let Some(flag) = name.strip_prefix("no-").filter(|flag| is_among(flag, FLAGS)) {
+                self.0.remove(flag);
+            } else if is_among(name, FLAGS) {
+                self.0.insert(name, Setting { value: "", line });
+            } else if is_among(name, SETTINGS) || is_among(name, MINOR_SETTINGS) {
+                let value = words
+                    .split_off_first()
+                    .ok_or_else(|| line.obstacle("the last option lacks its value"))?;
+                if is_among(name, SETTINGS) {
+                    self.0.insert(name, Setting { value, line });
+                }
+            } else if !is_among(name, MINOR_FLAGS) {
+                return Err(line.obstacle(keywords::unknown(name)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reports the options that have no counterpart.
+    pub(super) fn note_absent(&self, notes: &mut Notes, obstacles: &mut Vec<Obstacle>) {
+        for (name, Setting { line, .. }) in &self.0 {
+            if let Some((_, absence)) = ABSENT.iter().find(|(list, _)| is_among(name, list)) {
+                obstacles.extend(absence.report(name, line, notes).err());
+            }
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! The addresses that HAProxy's files lack: the VIPs, from `--vip` and from keepalived, and the source prefix.
+
+use std::collections::HashSet;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use phalanx_config::Environment;
+
+use super::convert::Service;
+use crate::files::{self, Files};
+use crate::ipvs::Director;
+use crate::notes::{Location, Notes, Refusal};
+use crate::{Options, keepalived};
+
+/// Reads the floating addresses, interfaces and peers in the file of `--keepalived`.
+pub(super) fn director(
+    options: &Options,
+    files: &dyn Files,
+    host: &dyn Environment,
+    notes: &mut Notes,
+) -> Result<Director, Refusal> {
+    let Some(path) = &options.keepalived else { return Ok(Director::default()) };
+    let file = Location::file(path);
+    let bytes = files.read(path).map_err(|error| file.refuse(format!("cannot read the file ({error})")))?;
+    // Its other notes are about scripts and priorities, which chose the machine whose HAProxy was in use.
+    let mut all_notes = Notes::default();
+    let director =
+        keepalived::read(&files::decode(&bytes, &file)?, path, options, files, host, &mut all_notes)?;
+    if director.floating.is_empty() {
+        return Err(file.refuse("found no vrrp_instance with an address: name the VIP with --vip instead"));
+    }
+    notes.left_out(
+        &file,
+        "all but VRRP's addresses, interfaces and peers",
+        "the members elect the VIP's holder, and run no scripts",
+    );
+    for server in &director.virtual_servers {
+        notes.lost(&server.location, "virtual_server", "import this file by itself for its virtual servers");
+    }
+    Ok(director)
+}
+
+/// Returns the VIPs that `bind *` stands for. `--vip` replaces those of keepalived.
+pub(super) fn all(director: &Director, options: &Options) -> Vec<IpAddr> {
+    if options.vips.is_empty() {
+        director.floating.iter().map(|floating| floating.address).collect()
+    } else {
+        options.vips.clone()
+    }
+}
+
+/// Refuses the import if a service lacks its VIP, or if there is no source prefix.
+pub(super) fn require_addresses(services: &[Service], options: &Options) -> Result<(), Refusal> {
+    let without_vip = services.iter().find(|service| service.socket.ip().is_unspecified());
+    let mut messages = Vec::new();
+    if without_vip.is_some() {
+        messages.push(
+            "this line has no VIP: name it with --vip ADDRESS, or keepalived's file with --keepalived FILE"
+                .to_owned(),
+        );
+    }
+    if options.sources.is_empty() {
+        let example =
+            services.iter().find_map(|service| example_prefix(service.pool.backends.first()?.address));
+        messages.push(format!(
+            "source NAT needs --source PREFIX: choose 8 or 16 aligned addresses (/29 or /28; for IPv6 /125 or /124) in the \
+             members' subnet that no host and no DHCP range has{}",
+            example.map(|prefix| format!(", such as {prefix} if that is so")).unwrap_or_default()
+        ));
+    }
+    if messages.is_empty() {
+        return Ok(());
+    }
+    Err(Refusal {
+        location: without_vip.map(|service| service.location.clone()),
+        message: messages.join("; "),
+    })
+}
+
+/// Returns eight addresses near `neighbour`, from .224 on.
+fn example_prefix(neighbour: IpAddr) -> Option<IpNet> {
+    match neighbour {
+        IpAddr::V4(address) => IpNet::new(IpAddr::V4((address.to_bits() & !0xff | 0xe0).into()), 29).ok(),
+        IpAddr::V6(address) => IpNet::new(IpAddr::V6((address.to_bits() & !0xff | 0xe0).into()), 125).ok(),
+    }
+}
+
+/// Notes the addresses that are advertised differently than before.
+pub(super) fn note_advertising(
+    services: &[Service],
+    director: &Director,
+    options: &Options,
+    notes: &mut Notes,
+) {
+    let used: HashSet<IpAddr> = services.iter().map(|service| service.socket.ip()).collect();
+    for floating in director.floating.iter().filter(|floating| !used.contains(&floating.address)) {
+        notes.not_advertised(
+            &floating.location,
+            floating.address,
+            "members advertise only the VIPs of their services",
+        );
+    }
+    let floating = director.floating.iter().map(|floating| floating.address);
+    let known: HashSet<IpAddr> = floating.chain(options.vips.iter().copied()).collect();
+    for service in services.iter().filter(|service| !known.contains(&service.socket.ip())) {
+        let what = format!(
+            "the members will advertise {}, so it must be a VIP and not a machine's own address",
+            service.socket.ip()
+        );
+        notes.review_traffic(&service.location, what);
+    }
+}

@@ -1,0 +1,322 @@
+//! Tests the import of HAProxy's files.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::PathBuf;
+
+use proptest::prelude::*;
+use proptest::sample::{Index, select};
+
+use super::*;
+
+const API_SERVERS: &str = include_str!("fixtures/api-servers.cfg");
+const PARTLY_REFUSED: &str = include_str!("fixtures/partly-refused.cfg");
+const PATRONI: &str = include_str!("fixtures/patroni.cfg");
+const REDIS: &str = include_str!("fixtures/redis.cfg");
+
+/// A host with a `keepalived.conf`, a list of clients and one name in DNS.
+struct Site;
+
+impl Files for Site {
+    fn find(&self, _: &str) -> Vec<PathBuf> {
+        Vec::new()
+    }
+
+    fn read(&self, path: &Path) -> std::io::Result<Vec<u8>> {
+        match path.to_str() {
+            Some("clients") => Ok(b"# office\n10.7.0.0/16\n".to_vec()),
+            Some("k.conf") => Ok(b"vrrp_instance v {\ninterface eth0\nunicast_peer {\n10.0.1.12\n}\n\
+                virtual_ipaddress {\n10.0.1.100\n10.0.1.101\n}\n}\n"
+                .to_vec()),
+            _ => NoFiles.read(path),
+        }
+    }
+
+    fn resolve(&self, name: &str) -> std::io::Result<Vec<IpAddr>> {
+        if name == "db" { Ok(vec![[10, 0, 1, 29].into()]) } else { NoFiles.resolve(name) }
+    }
+}
+
+fn usual() -> Options {
+    let variables = [("VIP", "10.0.1.100"), ("REDIS_PASSWORD", "hunter2")];
+    Options {
+        sources: vec!["10.0.1.224/29".parse().unwrap()],
+        vips: vec![[10, 0, 1, 100].into()],
+        variables: variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
+        ..options()
+    }
+}
+
+fn run(text: &str, options: &Options) -> Outcome {
+    import(Input { path: Path::new("h.cfg"), bytes: text.as_bytes() }, options, &Site, &FakeHost)
+}
+
+fn converted(text: &str) -> Accepted {
+    Accepted::on(run(text, &usual()), &FakeHost)
+}
+
+/// A section with these lines, which `;` separates. Those before a `|` are in `defaults`.
+fn listen(lines: &str) -> String {
+    let (defaults, own) = lines.split_once(" | ").unwrap_or(("", lines));
+    format!("defaults\n{defaults}\nlisten a\nbind :80\n{own}\nserver s 10.0.1.21:81 check\n")
+        .replace(';', "\n")
+}
+
+#[test]
+fn patroni_becomes_a_service_for_writes_and_one_for_reads() {
+    let imported = converted(PATRONI);
+    assert_eq!(imported.names(), ["writes", "reads"]);
+    imported
+        .has("retries = 1\nall_down = \"refuse\"\nprimary_only = true")
+        .has("method = \"OPTIONS\"\npath = \"/primary\"\nexpect_status = 200\nport = 8008\ninterval = \"2s 500ms\"")
+        .has("retry_interval = \"800ms\"\ntimeout = \"4s\"\nrise = 4\nfall = 3\non_failure = \"reset\"")
+        .has("balance = \"least_connections\"\nretries = 1\nall_down = \"refuse\"\nspares = \"first\"")
+        .has("path = \"/read-only\"")
+        .has("name = \"pg-a\"\naddress = \"10.0.1.21\"\nport = 6432\nweight = 1\nspare = true")
+        .notes(16, "maxconn");
+}
+
+#[test]
+fn frontends_find_their_backends() {
+    let imported = converted(API_SERVERS);
+    assert_eq!(imported.names(), ["join", "api", "web-80", "web-8080"]);
+    imported
+        .has("kind = \"https\"\npath = \"/readyz\"\nexpect_status = \"200-399\"\ninterval = \"1s 500ms\"\ntimeout = \"1s 500ms\"")
+        .has("port = 6443\nweight = 1\ndrain = true")
+        .has("port = 30080\nweight = 3")
+        .has("affinity = \"client\"")
+        .lacks("idle_timeout");
+    assert_eq!(run(API_SERVERS, &usual()).result.unwrap().left_out, 0);
+}
+
+#[test]
+fn redis_password_is_only_in_the_request_file() {
+    converted(REDIS)
+        .has("send_file = \"cache-primary.request\"\nexpect = \"role:master\"")
+        .notes(23, "server kv-c");
+    let outcome = run(REDIS, &usual());
+    assert!(!format!("{outcome:?}").contains("hunter2"));
+    assert_eq!(outcome.result.unwrap().secret_files[0].content.0, b"AUTH hunter2\r\nINFO replication\r\n");
+    let mut options = usual();
+    options.variables.remove("REDIS_PASSWORD");
+    Accepted::on(run(REDIS, &options), &FakeHost)
+        .has(r#"send = "INFO replication\r\n""#)
+        .notes(15, "REDIS_PASSWORD is not set");
+}
+
+#[test]
+fn each_section_that_is_left_out_has_its_reason() {
+    let imported = converted(PARTLY_REFUSED);
+    assert_eq!(imported.names(), ["broker", "directory"]);
+    let notes = format!("{:?}", imported.notes);
+    for reason in [
+        "ldap-check becomes a TCP check",
+        "listen mail: it uses the PROXY protocol",
+        "frontend by-name: it needs the payload",
+        "backend vault: no imported frontend",
+        "listen plain: its mode is not tcp",
+        "listen media: source NAT needs single ports",
+        "listen media: an agent",
+    ] {
+        assert!(notes.contains(reason), "{reason}: {notes}");
+    }
+    let with_wildcard = PARTLY_REFUSED.replace("10.0.1.100:25", "*:25");
+    let imported = run(&with_wildcard, &Options { vips: Vec::new(), ..usual() }).result.unwrap();
+    let advice = imported.advice.unwrap();
+    assert!(advice.contains("port 25, 10.0.1.100 port 443"), "{advice}");
+    let service = &advice[advice.find("[[service]]").unwrap()..advice.rfind('\n').unwrap()];
+    check_draft(Path::new("p.toml"), &format!("{}{service}", imported.toml), &FakeHost).unwrap();
+}
+
+#[test]
+fn settings_have_their_counterparts() {
+    for (lines, expected) in [
+        ("", "kind = \"tcp\"\ninterval = \"2s\"\ntimeout = \"2s\"\nrise = 2\nfall = 3"),
+        ("option httpchk GET /healthz;option ssl-hello-chk", "kind = \"tcp\""),
+        ("option httpchk GET /d;http-check expect status 404 | ", "path = \"/d\"\nexpect_status = 404"),
+        (
+            "option httpchk GET /d;http-check expect status 404 | option httpchk /a",
+            "path = \"/a\"\nexpect_status = \"200-399\"",
+        ),
+        ("http-check send uri /send;option httpchk HEAD /own", "method = \"HEAD\"\npath = \"/own\""),
+        (r"option httpchk GET / HTTP/1.1\r\nHOST:\ www", "host = \"www\""),
+        ("option httpchk;http-check expect string up", "expect_status = \"200-599\"\nexpect_body = \"up\""),
+        ("option httpchk;http-check expect ! rstatus ^5", "expect_status = \"200-499\""),
+        ("option httpchk;http-check expect rstatus (2|3)[0-9]{2}|401", "expect_status = [\"200-399\", 401]"),
+        ("option httpchk;http-check connect port 9;default-server check-ssl", "kind = \"http\""),
+        ("option httpchk;http-check connect default;default-server check-ssl", "kind = \"https\""),
+        ("option tcp-check;tcp-check send D;tcp-check expect string d | option tcp-check", "send = \"D\""),
+        ("option tcp-check;tcp-check send D | tcp-check send O;tcp-check expect string o", "send = \"O\""),
+        ("tcp-check send O;tcp-check expect string o", "kind = \"tcp\"\ninterval = \"2s\""),
+        ("option mysql-check user probe", "kind = \"mysql\"\nuser = \"probe\""),
+        ("option pgsql-check user app", "user = \"app\"\ndatabase = \"app\""),
+        (
+            "server early 10.0.1.22;default-server check weight 7",
+            "port = 80\nweight = 1\n\n[[service.backend]]",
+        ),
+        ("server named DB:+2", "address = \"10.0.1.29\"\nport = 82"),
+        (
+            "stick-table type ip size 1k expire 30m;stick on src",
+            "affinity = \"client\"\naffinity_timeout = \"30m\"",
+        ),
+        ("balance first;server t 10.0.1.22 check", "port = 81\nweight = 1\nspare = true"),
+        (
+            ".if streq(\"$VIP\",x) || !(1 && 1);retries 1;.elif defined(VIP);retries 2;.else;retries 4;.endif",
+            "retries = 2",
+        ),
+        (
+            "tcp-request connection reject if !{ src 10.1.0.9/255.255.0.0 ::1 }",
+            "allowed_sources = [\"10.1.0.0/16\"]",
+        ),
+        (
+            "acl bad src 10.9.9.9;acl bad src -f clients;tcp-request content reject if bad",
+            "denied_sources = [\"10.7.0.0/16\", \"10.9.9.9/32\"]",
+        ),
+        (
+            "tcp-request session accept if { src 10.0.0.0/8 };tcp-request session reject",
+            "allowed_sources = [\"10.0.0.0/8\"]",
+        ),
+        (
+            "tcp-request connection accept if TRUE;tcp-request content reject unless { src 10.0.0.0/8 }",
+            "allowed_sources = [\"10.0.0.0/8\"]",
+        ),
+        (
+            "tcp-request content reject if { dst_port 81 } OR { src 10.0.0.1 } { dst_port 80 }",
+            "denied_sources = [\"10.0.0.1/32\"]",
+        ),
+    ] {
+        converted(&listen(lines)).has(expected);
+    }
+    converted(&listen("option allbackups;server t 10.0.1.22 backup")).lacks("spares");
+    converted("frontend f\nbind :80\nuse_backend b if { src 10.0.0.0/8 }\nbackend b\nserver s 10.0.1.21")
+        .has("allowed_sources = [\"10.0.0.0/8\"]");
+    converted(&format!(
+        "defaults\nmode http\n{}listen b\nbind :90\nserver t 10.0.1.21 track a/s",
+        listen("")
+    ))
+    .has("kind = \"tcp\"\nport = 81");
+}
+
+#[test]
+fn section_is_left_out_if_it_would_serve_other_clients_or_servers() {
+    for (lines, reason) in [
+        ("bind :443 ssl crt /x.pem", "TLS"),
+        ("bind :443 accept-proxy", "PROXY"),
+        ("default-server ssl", "TLS"),
+        ("mode http | ", "mode is not tcp"),
+        ("tcp-request connection reject if { src_conn_cur ge 3 }", "more than src"),
+        ("tcp-request content reject if { src -f absent }", "cannot read"),
+        ("tcp-request content lua.hunter2", "no counterpart"),
+        ("tcp-request content reject", "no client"),
+        ("hunter2", "does not know"),
+        ("stick on dst", "one server"),
+        ("server own 127.0.0.1:81", "loopback"),
+        ("option httpchk GET /?token=hunter2", "password"),
+        ("option httpchk GET \"/${REDIS_PASSWORD}\"", "password"),
+        ("option httpchk;http-check send hdr Authorization hunter2", "password"),
+        ("option httpchk;http-check expect ! string down", "script check"),
+        (
+            "option tcp-check;tcp-check expect string role:slave;tcp-check expect string link:up",
+            "several replies",
+        ),
+    ] {
+        let outcome = run(&listen(lines), &usual());
+        let shown = format!("{outcome:?}");
+        assert!(
+            outcome.result.is_err() && shown.contains(reason) && !shown.contains("hunter2"),
+            "{lines}: {shown}"
+        );
+    }
+}
+
+#[test]
+fn wildcard_stands_for_the_vips_that_no_other_section_binds() {
+    let options = Options { vips: Vec::new(), keepalived: Some("k.conf".into()), ..usual() };
+    let imported = Accepted::on(run(&listen(""), &options), &FakeHost);
+    assert_eq!(imported.names(), ["a-10.0.1.100-80", "a-10.0.1.101-80"]);
+    imported.has("seeds = [\"10.0.1.12\"]\nanswer_arp = true").has("interfaces = [\"eth0\"]");
+    let text = listen("") + "listen b\nmode http\nbind 10.0.1.100:80";
+    Accepted::on(run(&text, &options), &FakeHost).has("name = \"a\"\naddress = \"10.0.1.101\"");
+}
+
+#[test]
+fn refusal_says_what_to_do() {
+    for (text, options, advice) in [
+        (listen(""), Options { vips: Vec::new(), ..usual() }, "h.cfg:4: error: this line has no VIP"),
+        (listen(""), Options { sources: Vec::new(), ..usual() }, "such as 10.0.1.224/29"),
+        (
+            listen(""),
+            Options { sources: vec!["10.0.1.0/24".parse().unwrap()], ..usual() },
+            "--source does not fit",
+        ),
+        (listen("bind {{ vip }}:81"), usual(), "h.cfg:5: error: this is a template: render it"),
+        (listen("bind ${OTHER}:81"), usual(), "OTHER is not set"),
+        (listen(".if 1"), usual(), "no .endif"),
+        (listen(&"x".repeat(9000)), usual(), "8192 bytes in a line"),
+        (
+            format!("defaults\n{}{}", "log a\n".repeat(2000), "frontend f\n".repeat(600)),
+            usual(),
+            "2000000 words",
+        ),
+        (DIRECT_ROUTING.to_owned(), usual(), "no section of HAProxy"),
+    ] {
+        let refusal = run(&text, &options).result.unwrap_err().to_string();
+        assert!(refusal.contains(advice), "{refusal}");
+    }
+}
+
+#[test]
+fn line_ends_tabs_and_a_byte_order_mark_change_nothing() {
+    for text in [API_SERVERS, PARTLY_REFUSED, PATRONI, REDIS] {
+        let plain = converted(text);
+        let other = converted(&format!("\u{feff}{}", text.replace("    ", "\t").replace('\n', " \r\n")));
+        assert_eq!((plain.toml, plain.notes), (other.toml, other.notes));
+    }
+}
+
+proptest! {
+    #[test]
+    fn first_matching_rule_decides_for_every_client(
+        rules in prop::collection::vec((any::<bool>(), any::<bool>(), 0..16_u32, 28..=32_u8), 1..6),
+    ) {
+        let address = |host: u32| IpAddr::from(Ipv4Addr::from_bits(0x0a07_0000 + host));
+        let prefix = |host, length| ipnet::IpNet::new(address(host), length).unwrap();
+        let line = |&(accepts, is_negated, host, length): &(bool, bool, u32, u8)| format!(
+            "tcp-request connection {} {} {{ src {} }};",
+            if accepts { "accept" } else { "reject" }, if is_negated { "unless" } else { "if" }, prefix(host, length)
+        );
+        let outcome = run(&listen(&rules.iter().map(line).collect::<String>()), &usual());
+        let service = outcome.result.is_ok().then(|| Accepted::on(outcome, &FakeHost).config.services.remove(0));
+        for client in (0..17).map(address) {
+            let first = rules.iter().find(|rule| prefix(rule.2, rule.3).contains(&client) != rule.1);
+            let has = |list: &[ipnet::IpNet]| list.iter().any(|prefix| prefix.contains(&client));
+            let is_admitted = service.as_ref().is_some_and(|service| {
+                (service.allowed_sources.is_empty() || has(&service.allowed_sources)) && !has(&service.denied_sources)
+            });
+            prop_assert_eq!(is_admitted, first.is_none_or(|rule| rule.0));
+        }
+    }
+
+    #[test]
+    fn damaged_file_is_refused_or_gives_a_valid_configuration(
+        fixture in select(&[API_SERVERS, PARTLY_REFUSED, PATRONI, REDIS][..]),
+        edits in prop::collection::vec((any::<Index>(), any::<Index>(), 0..3), 1..8),
+    ) {
+        let others: Vec<&str> = "\n \" ' \\ \\x \"$ { } ! if 0 -1 65536 é :::80 *:+9 .if .else from track option expect".split(' ').collect();
+        let text = fixture.replace('\n', " \n ");
+        let mut words: Vec<&str> = text.split(' ').filter(|word| !word.is_empty()).collect();
+        for (place, source, kind) in edits {
+            let place = place.index(words.len());
+            match kind {
+                0 => drop(words.remove(place)),
+                1 => words[place] = *source.get(&words),
+                _ => words.insert(place, *source.get(&others)),
+            }
+        }
+        let outcome = run(&words.join(" "), &usual());
+        let shown = format!("{outcome:?}");
+        prop_assert!(!shown.contains("hunter2"), "{}", shown);
+        if outcome.result.is_ok() {
+            prop_assert!(!Accepted::on(outcome, &FakeHost).config.services.is_empty());
+        }
+    }
+}

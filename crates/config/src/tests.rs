@@ -308,7 +308,7 @@ fn health_check_fields_are_validated() {
         health.kind,
         HealthKind::Http {
             tls: false,
-            method: crate::HttpMethod::Get,
+            method: HttpMethod::Get,
             path: "/up".into(),
             host: None,
             expect: ExpectedResponse::default()

@@ -27,7 +27,7 @@ fragment = true
 local_percent = 7
 spares = "first"
 all_down = "withdraw"
-health = { kind = "https", port = 53, path = "/a\"b", host = "x.example", target = "backend", expect_status = [204, "300-399"], expect_body = "o\nk", expect_md5 = "D41D8CD98F00B204E9800998ECF8427E", interval = "300ms", timeout = "1s", rise = 7, fall = 7, on_failure = "reset", on_recovery = "manual", retry_interval = "200ms" }
+health = { kind = "https", method = "OPTIONS", port = 53, path = "/a\"b", host = "x.example", target = "backend", expect_status = [204, "300-399"], expect_body = "o\nk", expect_md5 = "D41D8CD98F00B204E9800998ECF8427E", interval = "300ms", timeout = "1s", rise = 7, fall = 7, on_failure = "reset", on_recovery = "manual", retry_interval = "200ms" }
 backend = [{ address = "10.0.2.21", name = "dns1", weight = 0, drain = true, spare = true, site = "a", health = { kind = "dns", query_name = "example.org", query_type = "AAAA" } }]
 [[service]]
 name = "nat"
@@ -168,8 +168,12 @@ fn definition_has_exactly_the_fields_that_differ_from_their_defaults() {
         let pointer = format!("/{}", field.replace("backend.", "backend/0/").replace('.', "/"));
         let backends = unusual.iter().filter_map(|service| service["backend"].as_array()).flatten();
         let value = unusual.iter().chain(backends).find_map(|one| one.pointer(&pointer));
-        // Only the configuration file may have a script.
-        assert_eq!(value.is_some(), !["health.command", "health.group"].contains(&field), "{field}");
+        // Only the configuration file may have a script or a request file.
+        assert_eq!(
+            value.is_some(),
+            !["health.command", "health.group", "health.send_file"].contains(&field),
+            "{field}"
+        );
     }
 }
 

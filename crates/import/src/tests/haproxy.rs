@@ -92,7 +92,7 @@ fn frontends_find_their_backends() {
 fn redis_password_is_only_in_the_request_file() {
     converted(REDIS)
         .has("send_file = \"cache-primary.request\"\nexpect = \"role:master\"")
-        .notes(23, "server kv-c");
+        .notes(26, "server kv-c");
     let outcome = run(REDIS, &usual());
     assert!(!format!("{outcome:?}").contains("hunter2"));
     assert_eq!(outcome.result.unwrap().secret_files[0].content.0, b"AUTH hunter2\r\nINFO replication\r\n");

@@ -140,7 +140,7 @@ impl Converter<'_> {
             let why = if proxy.binds.is_empty() {
                 "it has no bind line"
             } else {
-                "no VIP is left for its bind lines"
+                "no VIP fits its bind lines: each is of the other family, or another section binds it"
             };
             obstacles.push(section.location.with(why.to_owned()));
         }

@@ -31,6 +31,8 @@ const KEYWORDS: &[(&str, Absence)] = &[
         Absence::Noted("HAProxy ignores it in mode tcp too"),
     ),
     ("maxconn rate-limit", Absence::Noted(NO_LIMIT)),
+    ("hash-*", Absence::Noted("Phalanx always uses its own consistent hash")),
+    ("external-check", Absence::Harmless("only option external-check uses it")),
     ("email-alert", Absence::Noted("Phalanx sends no mail, so alert on its metrics")),
     (
         "option-persist force-persist ignore-persist",
@@ -51,8 +53,8 @@ const KEYWORDS: &[(&str, Absence)] = &[
         Absence::Harmless(REPORTING),
     ),
     (
-        "backlog bind-process clitcpka-* srvtcpka-* fullconn grace hash-* retry-on option-abortonclose \
-         option-independent-streams option-nolinger option-splice-* option-tcp-smart-* external-check",
+        "backlog bind-process clitcpka-* srvtcpka-* fullconn grace retry-on option-abortonclose \
+         option-independent-streams option-nolinger option-splice-* option-tcp-smart-*",
         Absence::Harmless(TUNING),
     ),
     (

@@ -148,7 +148,14 @@ impl<'a> Proxy<'a> {
         // To HAProxy, 0 is no timeout.
         let time = Some(time).filter(|time| !time.is_zero());
         match name {
-            "check" => self.check_timeout = time,
+            "check" => {
+                self.check_timeout = time;
+                self.notes.harmless(
+                    &line.location,
+                    "timeout check",
+                    "a check's timeout includes the time to connect",
+                );
+            }
             "connect" => {
                 self.connect_timeout = time;
                 let why =

@@ -186,8 +186,12 @@ fn imported_services_choose_the_servers_that_haproxy_does() {
             until_used(site.vip(port), expected);
         }
         // A server that is down repeats the request in its error.
-        let shown =
-            [site.run_ok(1, &["services", "--json"]), site.run_ok(1, &["export"]), site.log(1)].concat();
+        let shown = [
+            site.run_ok(1, &["services", "--json"]),
+            site.run_ok(1, &["export", "--source", "all"]),
+            site.log(1),
+        ]
+        .concat();
         assert!(shown.contains("send_file") && !shown.contains(PASSWORD), "{shown}");
     }
 

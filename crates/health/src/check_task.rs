@@ -117,8 +117,8 @@ impl<N: Network> Task<N> {
                 }
             }
             let began = Instant::now();
-            let is_cut_off = || self.local_errors.is_cut_off_from(self.key.backend.ip());
-            let was_cut_off = is_cut_off();
+            let lacks_route = || self.local_errors.lacks_route_while_demoted(self.key.backend.ip());
+            let lacked_route = lacks_route();
             // Boxed, so that the task is small between checks.
             let checked = tokio::select! {
                 checked = Box::pin(self.check_once(began, &mut silence)) => checked,
@@ -129,7 +129,7 @@ impl<N: Network> Task<N> {
             let is_local = match &result {
                 Ok(()) => false,
                 Err(CheckFailure::Local(_)) => true,
-                Err(failure) => !failure.is_negative_reply() && (was_cut_off || is_cut_off()),
+                Err(failure) => !failure.is_negative_reply() && (lacked_route || lacks_route()),
             };
             if let Err(CheckFailure::Local(cause)) = &result
                 && lock(&self.subscribers.list).iter().any(|one| !one.is_own_server)

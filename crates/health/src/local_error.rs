@@ -20,7 +20,7 @@ impl LocalErrorReporter {
 
     /// Returns true if this host has no route to `backend`, and the member is out of service for that. A member that still
     /// serves must find such a backend unhealthy, so that it uses the others.
-    pub(super) fn is_cut_off_from(&self, backend: IpAddr) -> bool {
+    pub(super) fn lacks_route_while_demoted(&self, backend: IpAddr) -> bool {
         self.problems.has(Code::BackendsUnreachable, &Subject::default())
             && phalanx_netlink::lacks_route(None, backend)
     }

@@ -42,6 +42,7 @@ mod sections;
 mod server;
 mod tcp_check;
 mod values;
+mod variables;
 mod vips;
 mod words;
 
@@ -76,7 +77,8 @@ pub(crate) fn import(
     if converted.services.is_empty() {
         return Err(nothing());
     }
-    vips::require_addresses(&converted.services, options)?;
+    // The notes would bury an error in the options.
+    vips::require_addresses(&converted.services, options).inspect_err(|_| *notes = Notes::default())?;
 
     let used: HashSet<IpAddr> = converted.services.iter().map(|service| service.socket.ip()).collect();
     director.floating.iter_mut().for_each(|floating| floating.is_vip = used.contains(&floating.address));
@@ -90,7 +92,7 @@ pub(crate) fn import(
         let vip = service.socket.ip();
         let source = options.sources.iter().find(|source| source.addr().is_ipv4() == vip.is_ipv4());
         let text = source.map(|source| render::haproxy::service(&service, *source, interfaces.get(&vip)));
-        match accepted(text, &validator)? {
+        match accepted(text, &validator).inspect_err(|_| *notes = Notes::default())? {
             Ok(text) => {
                 body += &text;
                 limits::check(body.len(), MAX_BYTES, "bytes of configuration", &service.location)?;

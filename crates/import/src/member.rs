@@ -142,8 +142,8 @@ fn missing_route(address: IpAddr, prefix: Option<u8>, interface: &str) -> String
     let subnet = prefix.and_then(|prefix| ipnet::IpNet::new(address, prefix).ok());
     let remedy = match subnet.filter(|subnet| subnet.prefix_len() < subnet.max_prefix_len()) {
         Some(subnet) => format!(
-            "run `ip route add {} dev {}` on every machine and add that route to its network configuration, or replies do \
-             not reach that subnet and its router",
+            "run `ip route add {} dev {}` on every machine that has no address of its own in that subnet, and add the route \
+             to its network configuration, or replies do not reach that subnet and its router",
             subnet.trunc(),
             shown(interface)
         ),

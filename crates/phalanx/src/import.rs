@@ -24,7 +24,7 @@ pub struct ImportArgs {
     #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
     /// HAProxy only, and required: 8 or 16 spare addresses for source NAT, such as 10.0.1.224/29. One for each address family.
-    #[arg(long, value_name = "PREFIX", value_delimiter = ',')]
+    #[arg(long, value_name = "PREFIX", value_delimiter = ',', value_parser = source_prefix)]
     source: Vec<IpNet>,
     /// HAProxy only: the keepalived.conf that has the VIPs, the interfaces and the members' addresses.
     #[arg(long, value_name = "FILE")]
@@ -112,6 +112,7 @@ fn import(args: ImportArgs) -> Result<String, String> {
         print_error(&note.to_string());
     }
     let imported = outcome.result.map_err(|refusal| refusal.to_string())?;
+    imported.secret_files.iter().try_for_each(provide_request)?;
     let services = counted(imported.services, "service", "services");
     let to_read = counted(outcome.notes.iter().filter(|note| !note.is_harmless()).count(), "note", "notes");
     print_error(&format!("imported {services}, with {to_read} on behaviour"));
@@ -120,7 +121,6 @@ fn import(args: ImportArgs) -> Result<String, String> {
         print_error(&format!("warning: {services} left out: see the notes before you switch the traffic"));
     }
     imported.advice.iter().flat_map(|advice| advice.lines()).for_each(print_error);
-    imported.secret_files.iter().for_each(provide_request);
     if !options.services_only {
         provide_key(&options.key_file);
         print_error(&format!("note: {FASTER_FORWARDER}."));
@@ -197,7 +197,8 @@ fn provide_key(path: &Path) {
 }
 
 /// Creates a check's request file, which only its owner can read. It replaces no file, because a member may be using that.
-fn provide_request(SecretFile { path, content }: &SecretFile) {
+/// A file with another request is an error, because the imported check would send that one.
+fn provide_request(SecretFile { path, content }: &SecretFile) -> Result<(), String> {
     let write = || {
         path.parent().map_or(Ok(()), fs::create_dir_all)?;
         let mut file = fs::File::options().write(true).create_new(true).mode(0o600).open(path)?;
@@ -213,11 +214,18 @@ fn provide_request(SecretFile { path, content }: &SecretFile) {
                 "warning: cannot write {shown} ({error}): import as root, or choose another directory with --key-file"
             )
         }
-        Err(_) if Disk.read(path).is_ok_and(|found| found == content.0) => return,
-        Err(_) => format!(
-            "warning: {shown} exists and does not have the check's request: remove it, and import again"
-        ),
+        Err(_) if Disk.read(path).is_ok_and(|found| found == content.0) => return Ok(()),
+        Err(_) => {
+            return Err(format!(
+                "{shown}: error: the file exists and does not have the check's request: remove it, and import again."
+            ));
+        }
     });
+    Ok(())
+}
+
+fn source_prefix(text: &str) -> Result<IpNet, &'static str> {
+    text.parse().map_err(|_| "expected an address with a prefix length, such as 10.0.1.224/29")
 }
 
 /// Returns the host's name without its domain, which is keepalived's default for `--config-id`.

@@ -1,5 +1,6 @@
 //! Converts the settings that choose a server: `balance`, `stick`, `slowstart` and `retries`.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use phalanx_config::MAX_AFFINITY_TIMEOUT;
@@ -7,6 +8,7 @@ use phalanx_config::MAX_AFFINITY_TIMEOUT;
 use super::keywords::PAYLOAD;
 use super::proxy::Proxy;
 use super::sections::Line;
+use super::server::Server;
 use super::{Obstacle, values};
 use crate::notes::{Location, Notes};
 
@@ -52,9 +54,8 @@ pub(super) fn read(proxy: &Proxy<'_>, section: &Location, notes: &mut Notes) -> 
             let why = "a hash of the connection chooses the backend, so the shares are even only for many connections";
             notes.harmless(location, "round robin becomes hashing", why);
         }
-        Choice::First => {
-            notes.changed(location, "all servers but the first become spares, which are used in their order")
-        }
+        Choice::First => notes
+            .changed(location, "all servers but the first become spares, which are used in HAProxy's order"),
         Choice::Client(_) => {
             notes.rerouted(location, "client affinity may give a client another backend than HAProxy did")
         }
@@ -65,6 +66,30 @@ pub(super) fn read(proxy: &Proxy<'_>, section: &Location, notes: &mut Notes) -> 
         slow_start: slow_start(proxy, choice, notes)?,
         retries: retries(proxy, choice, section, notes)?,
     })
+}
+
+/// Returns the servers as `balance first` uses them: by id, with the backups last.
+pub(super) fn in_order_of_use<'a, 'b>(proxy: &'a Proxy<'b>) -> Result<Vec<&'a Server<'b>>, Obstacle> {
+    let explicit = |server: &Server<'_>| {
+        server.options.get("id").map(|set| values::number(set.value, set.line)).transpose()
+    };
+    let ids: Vec<Option<u32>> = proxy.servers.iter().map(explicit).collect::<Result<_, _>>()?;
+    let used: HashSet<u32> = ids.iter().flatten().copied().collect();
+    let mut servers = Vec::new();
+    // `check_config_validity` in src/cfgparse.c numbers the servers that have no id.
+    let mut next = 1;
+    for (server, id) in proxy.servers.iter().zip(ids) {
+        while id.is_none() && used.contains(&next) {
+            next += 1;
+        }
+        let is_backup = server.options.has("backup");
+        // Without `option allbackups`, the order of the backups' lines decides.
+        let rank = if is_backup && !proxy.uses_all_backups { 0 } else { id.unwrap_or(next) };
+        servers.push(((is_backup, rank), server));
+        next += 1;
+    }
+    servers.sort_by_key(|(order, _)| *order);
+    Ok(servers.into_iter().map(|(_, server)| server).collect())
 }
 
 fn algorithm(line: &Line, proxy: &Proxy<'_>) -> Result<Choice, Obstacle> {

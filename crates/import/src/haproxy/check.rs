@@ -137,11 +137,13 @@ impl Check {
                 "/replica" => Some(DatabaseRole::Replica),
                 _ => None,
             },
-            Probe::Exchange { expect: Reply::Contains(text), .. } => match text.trim() {
-                "role:master" => Some(DatabaseRole::Primary),
-                "role:slave" => Some(DatabaseRole::Replica),
-                _ => None,
-            },
+            Probe::Exchange { expect: Reply::Contains(text) | Reply::Both { text, .. }, .. } => {
+                match text.trim() {
+                    "role:master" => Some(DatabaseRole::Primary),
+                    "role:slave" => Some(DatabaseRole::Replica),
+                    _ => None,
+                }
+            }
             _ => None,
         }
     }

@@ -1,9 +1,9 @@
 //! Evaluates `.if`, `.elif`, `.else` and `.endif` (configuration.txt §2.4).
 
-use std::collections::BTreeMap;
-
 use phalanx_config::shown;
 
+use super::variables::Variables;
+use super::words::Words;
 use crate::notes::{Location, Notes, Refusal};
 
 /// The deepest nesting of blocks or parentheses: HAProxy's `MAXNESTEDCONDS`.
@@ -18,26 +18,43 @@ enum Branch {
     Over,
 }
 
+struct Block {
+    branch: Branch,
+    location: Location,
+    /// A variable that HAProxy may have, and whose absence has decided a condition of this block or of one around it.
+    unset: Option<String>,
+}
+
 /// The open blocks of a file.
 #[derive(Default)]
-pub(super) struct Blocks(Vec<(Branch, Location)>);
+pub(super) struct Blocks(Vec<Block>);
 
 impl Blocks {
     pub(super) fn is_active(&self) -> bool {
-        self.0.last().is_none_or(|(branch, _)| *branch == Branch::Taken)
+        self.0.last().is_none_or(|block| block.branch == Branch::Taken)
+    }
+
+    /// Returns an unset variable that may change whether the current line applies.
+    pub(super) fn unset(&self) -> Option<&str> {
+        self.0.last()?.unset.as_deref()
     }
 
     /// Handles a line whose first word begins with a dot.
     pub(super) fn handle(
         &mut self,
-        words: &[String],
+        line: &Words,
         location: &Location,
-        variables: &BTreeMap<String, String>,
+        variables: &Variables,
         notes: &mut Notes,
     ) -> Result<(), Refusal> {
-        let mut evaluate = || {
+        let words = &line.words;
+        let mut evaluate = |unset: &mut Option<String>| {
+            if let Some(name) = line.unset.as_ref().or(line.defaulted.as_ref()) {
+                note_unset(location, name, notes);
+                *unset = Some(name.clone());
+            }
             let text = words[1..].join(" ");
-            let mut condition = Condition { rest: &text, location, variables, notes };
+            let mut condition = Condition { rest: &text, location, variables, unset, notes };
             let holds = if text.trim().is_empty() { Some(false) } else { condition.any(0) };
             match holds.filter(|_| condition.rest.trim().is_empty()) {
                 Some(true) => Ok(Branch::Taken),
@@ -52,16 +69,17 @@ impl Blocks {
                 return Err(location.refuse("the blocks are nested too deeply"));
             }
             ".if" => {
-                let branch = if self.is_active() { evaluate()? } else { Branch::Over };
-                self.0.push((branch, location.clone()));
+                let mut unset = self.unset().map(str::to_owned);
+                let branch = if self.is_active() { evaluate(&mut unset)? } else { Branch::Over };
+                self.0.push(Block { branch, location: location.clone(), unset });
             }
             keyword @ (".elif" | ".else" | ".endif") => {
-                let Some((branch, _)) = self.0.last_mut() else {
+                let Some(Block { branch, unset, .. }) = self.0.last_mut() else {
                     return Err(location.refuse(format!("{keyword} has no .if")));
                 };
                 match (keyword, *branch) {
                     (".endif", _) => drop(self.0.pop()),
-                    (".elif", Branch::Awaited) => *branch = evaluate()?,
+                    (".elif", Branch::Awaited) => *branch = evaluate(unset)?,
                     (_, Branch::Awaited) => *branch = Branch::Taken,
                     _ => *branch = Branch::Over,
                 }
@@ -77,7 +95,7 @@ impl Blocks {
     }
 
     pub(super) fn finish(self) -> Result<(), Refusal> {
-        self.0.last().map_or(Ok(()), |(_, location)| Err(location.refuse(".if has no .endif")))
+        self.0.last().map_or(Ok(()), |block| Err(block.location.refuse(".if has no .endif")))
     }
 }
 
@@ -85,7 +103,8 @@ impl Blocks {
 struct Condition<'a> {
     rest: &'a str,
     location: &'a Location,
-    variables: &'a BTreeMap<String, String>,
+    variables: &'a Variables,
+    unset: &'a mut Option<String>,
     notes: &'a mut Notes,
 }
 
@@ -138,11 +157,11 @@ impl Condition<'_> {
     fn predicate(&mut self, name: &str, arguments: &str) -> Option<bool> {
         match name {
             "defined" => {
-                let is_set = self.variables.contains_key(arguments);
-                if !is_set {
+                if self.variables.is_unknown(arguments) {
                     note_unset(self.location, arguments, self.notes);
+                    *self.unset = Some(arguments.to_owned());
                 }
-                Some(is_set)
+                Some(self.variables.get(arguments).is_some())
             }
             "streq" => arguments.split_once(',').map(|(one, other)| one == other),
             "strneq" => arguments.split_once(',').map(|(one, other)| one != other),
@@ -155,6 +174,15 @@ impl Condition<'_> {
             _ => None,
         }
     }
+}
+
+/// Refuses a line that may restrict clients, and that depends on a variable which HAProxy may have.
+pub(super) fn refuse_unset(location: &Location, name: &str) -> Refusal {
+    let name = shown(name);
+    location.refuse(format!(
+        "this line may decide which clients are admitted, and depends on the variable {name}, which is not set: give it \
+         the value that HAProxy has, or add `unsetenv {name}` to global in a copy if HAProxy has none"
+    ))
 }
 
 /// Notes a variable whose absence has decided something.

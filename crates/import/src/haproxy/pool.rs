@@ -111,7 +111,11 @@ impl<'a> Pools<'a> {
         let mut sockets = HashSet::new();
         let mut names = HashSet::new();
         let mut first_loss = None;
-        for server in &proxy.servers {
+        let mut servers: Vec<&Server<'_>> = proxy.servers.iter().collect();
+        if balance.choice == Choice::First {
+            servers = balance::in_order_of_use(proxy)?;
+        }
+        for server in servers {
             let check = self.check(index, vip, server, notes)?;
             let (host, port) = endpoint(server)?;
             let address = match address(server, &host, vip, resolver, notes) {
@@ -152,7 +156,6 @@ impl<'a> Pools<'a> {
             return Err(obstacle);
         }
         if balance.choice == Choice::First {
-            backends.sort_by_key(|backend| backend.is_spare);
             backends.iter_mut().skip(1).for_each(|backend| backend.is_spare = true);
         }
         // The reader takes a service whose weights are all 0 for a mistake, unless the backends are drained.

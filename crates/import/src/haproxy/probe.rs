@@ -38,6 +38,11 @@ pub(crate) enum Reply {
     Contains(String),
     /// The value of `expect_hex`.
     Begins(String),
+    /// The values of `expect_hex` and `expect`.
+    Both {
+        start: String,
+        text: String,
+    },
 }
 
 #[derive(PartialEq, Eq)]
@@ -69,6 +74,12 @@ pub(super) fn read(
     check.note_unused(notes);
     let Some(option) = check.option else { return Ok((Probe::Tcp, Connect::default())) };
     let (connect, rules) = split_connect(check.in_force(), notes)?;
+    for line in rules.iter().filter(|line| line.words().contains(&"min-recv")) {
+        notes.changed(
+            &line.location,
+            "min-recv is left out, so a matching reply passes whatever its length is",
+        );
+    }
     let mut changed = |what: &str| notes.changed(&option.location, what);
     let text = |text: &str| Reply::Contains(text.to_owned());
     let probe = match option.words()[1..] {
@@ -112,12 +123,14 @@ pub(super) fn read(
         }
         ["pgsql-check", "user", user, ..] => Probe::Postgres { user: user.to_owned() },
         ["smtpchk", ..] => {
-            changed("the check waits for the greeting, but sends no HELO");
+            changed(
+                "the check waits for the greeting, but sends no HELO, so a server that greets and then fails HELO passes",
+            );
             Probe::Exchange { send: None, expect: Reply::Begins(BytePattern::from(&b"2"[..]).to_string()) }
         }
         [name @ ("ssl-hello-chk" | "ldap-check" | "spop-check" | "pgsql-check"), ..] => {
             changed(&format!(
-                "{name} becomes a TCP check, which only connects and so does not notice a hung server"
+                "{name} becomes a TCP check, which only connects and so passes a server that hangs or replies with an error"
             ));
             Probe::Tcp
         }
@@ -131,8 +144,7 @@ pub(super) fn read(
     Ok((probe, connect))
 }
 
-pub(super) const HAS_PASSWORD: &str =
-    "its check seems to have a password, which the admin API would show: use a script check";
+pub(super) const HAS_PASSWORD: &str = "its check seems to have a password, which the admin API would show: use a script check, or replace a variable that is no password with its value";
 
 /// Returns the `connect` rule, and the other lines that matter.
 fn split_connect<'a>(lines: Vec<&'a Line>, notes: &mut Notes) -> Result<(Connect, Vec<&'a Line>), Obstacle> {

@@ -153,13 +153,12 @@ impl Rules<'_> {
                 let prefixes = self.prefixes(patterns, line, notes)?;
                 Ok(self.constant(prefixes.iter().any(|prefix| prefix.contains(&self.socket.ip()))))
             }
-            ["dst_port", "eq", ref patterns @ ..] | ["dst_port", ref patterns @ ..] => {
-                let mut holds = false;
-                for pattern in patterns {
-                    let (first, last) = pattern.split_once([':', '-']).unwrap_or((pattern, pattern));
-                    holds |= (super::values::port(first, line)?..=super::values::port(last, line)?)
-                        .contains(&self.socket.port());
-                }
+            ["dst_port", "-m", "int", ref patterns @ ..] | ["dst_port", ref patterns @ ..] => {
+                let holds = matches_port(self.socket.port(), patterns).ok_or_else(|| {
+                    line.obstacle(
+                        "the import reads dst_port only with numbers, ranges, eq, ge, gt, le and lt",
+                    )
+                })?;
                 Ok(self.constant(holds))
             }
             [fetch, ..]
@@ -227,6 +226,31 @@ impl Rules<'_> {
         self.steps.set(self.steps.get() + steps);
         if self.steps.get() > MAX_RULE_STEPS { Err(line.obstacle("the rules are too large")) } else { Ok(()) }
     }
+}
+
+/// Matches integer patterns. An operator applies to all later numbers (`pat_parse_int` in src/pattern.c).
+fn matches_port(port: u16, patterns: &[&str]) -> Option<bool> {
+    let port = u64::from(port);
+    let bound = |text: &str, open: u64| if text.is_empty() { Some(open) } else { text.parse().ok() };
+    let mut operator = "eq";
+    let mut holds = false;
+    for &pattern in patterns {
+        if keywords::is_among(pattern, "eq ge gt le lt") {
+            operator = pattern;
+        } else if let Some((first, last)) = pattern.split_once([':', '-']).filter(|_| operator == "eq") {
+            holds |= (bound(first, 0)?..=bound(last, u64::MAX)?).contains(&port);
+        } else {
+            let number: u64 = pattern.parse().ok()?;
+            holds |= match operator {
+                "ge" => port >= number,
+                "gt" => port > number,
+                "le" => port <= number,
+                "lt" => port < number,
+                _ => port == number,
+            };
+        }
+    }
+    Some(holds)
 }
 
 /// Parses an address with an optional prefix length or netmask.

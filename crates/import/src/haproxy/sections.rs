@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, HashMap};
 
 use super::Obstacle;
-use super::conditionals::{Blocks, note_unset};
+use super::conditionals::{Blocks, note_unset, refuse_unset};
+use super::keywords::is_among;
+use super::variables::{self, Variables};
 use super::words::{self, Words};
 use crate::files::MAX_BYTES;
 use crate::limits::{self, MAX_LINE_BYTES, MAX_LINES, MAX_SERVICES, MAX_WORDS};
@@ -14,6 +16,12 @@ const MAX_NAME: usize = 200;
 
 /// The most `defaults` sections that inherit from one another. Each proxy reads its whole chain.
 const MAX_INHERITANCE: usize = 16;
+
+/// The keywords of the rules on clients.
+const CLIENT_RULES: &str = "acl tcp-request use_backend";
+
+/// The other keywords of a proxy that decide whether clients are served, or which rules apply.
+const RULE_SELECTORS: &str = "default_backend defaults disabled enabled mode";
 
 /// The sections that only support the proxies or the process.
 const SUPPORTING: &[&str] = &[
@@ -36,7 +44,7 @@ pub(super) struct Line {
     /// There is at least one.
     words: Vec<String>,
     pub(super) has_variable: bool,
-    /// True if the name of a variable suggests a password.
+    /// True if a variable may be a password, so that a check must not print its value.
     pub(super) has_secret: bool,
 }
 
@@ -96,10 +104,11 @@ pub(crate) fn is_haproxy(text: &str) -> bool {
 
 pub(super) fn read(
     files: &[(Location, String)],
-    variables: &BTreeMap<String, String>,
+    environment: &BTreeMap<String, String>,
     notes: &mut Notes,
 ) -> Result<Vec<Section>, Refusal> {
     let mut reader = Reader::default();
+    let mut variables = Variables::new(environment);
     for (file, text) in files {
         let lines = || text.lines().enumerate().map(|(index, text)| (file.at_line(index + 1), text));
         if let Some((location, _)) = lines().find(|(_, text)| is_template(text)) {
@@ -114,15 +123,18 @@ pub(super) fn read(
             limits::check(reader.lines, MAX_LINES, "lines", &location)?;
             limits::check(text.len(), MAX_LINE_BYTES, "bytes in a line", &location)?;
             let is_directive = text.trim_start().starts_with('.');
+            if let Some(name) = blocks.unset().filter(|_| may_restrict(text)) {
+                return Err(refuse_unset(&location, name));
+            }
             if !is_directive && !blocks.is_active() {
                 continue;
             }
-            let words = words::split(text, variables).map_err(|why| location.refuse(why))?;
+            let words = words::split(text, &variables).map_err(|why| location.refuse(why))?;
             if is_directive {
-                if let Some(name) = words.unset.as_ref().or(words.defaulted.as_ref()) {
-                    note_unset(&location, name, notes);
-                }
-                blocks.handle(&words.words, &location, variables, notes)?;
+                blocks.handle(&words, &location, &variables, notes)?;
+            } else if reader.changes_environment(&words) {
+                reader.count_bytes(&words.words, &location)?;
+                variables.handle(words, &location, notes)?;
             } else if !words.words.is_empty() {
                 reader.line(words, location, notes)?;
             }
@@ -130,6 +142,11 @@ pub(super) fn read(
         blocks.finish()?;
     }
     Ok(reader.sections)
+}
+
+fn may_restrict(line: &str) -> bool {
+    let keyword = line.trim_start().split([' ', '\t', '#']).next().unwrap_or_default();
+    [CLIENT_RULES, RULE_SELECTORS, variables::KEYWORDS].iter().any(|list| is_among(keyword, list))
 }
 
 /// Recognises Jinja, Go and ERB. A log format may have `{%` too, but not before a space.
@@ -161,8 +178,18 @@ struct Reader {
 }
 
 impl Reader {
+    fn changes_environment(&self, line: &Words) -> bool {
+        matches!(self.place, Place::Global)
+            && line.words.first().is_some_and(|keyword| is_among(keyword, variables::KEYWORDS))
+    }
+
+    fn count_bytes(&mut self, words: &[String], location: &Location) -> Result<(), Refusal> {
+        self.bytes += words.iter().map(String::len).sum::<usize>();
+        limits::check(self.bytes, MAX_BYTES, "bytes", location)
+    }
+
     fn line(&mut self, words: Words, location: Location, notes: &mut Notes) -> Result<(), Refusal> {
-        let Words { words, has_variable, has_secret, unset, defaulted } = words;
+        let Words { words, has_variable, has_secret, has_opaque_variable, unset, defaulted } = words;
         let keyword = words[0].as_str();
         let kind = match keyword {
             "defaults" => Some(Kind::Defaults),
@@ -187,11 +214,14 @@ impl Reader {
                 ));
             }
             if let Some(name) = defaulted {
+                if is_among(keyword, CLIENT_RULES) {
+                    return Err(refuse_unset(&location, &name));
+                }
                 note_unset(&location, &name, notes);
             }
         }
-        self.bytes += words.iter().map(String::len).sum::<usize>();
-        limits::check(self.bytes, MAX_BYTES, "bytes", &location)?;
+        self.count_bytes(&words, &location)?;
+        let has_secret = has_secret || has_opaque_variable;
         let line = Line { location: location.clone(), words, has_variable, has_secret };
         match kind {
             Some(kind) => self.open(kind, line)?,

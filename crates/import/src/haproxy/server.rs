@@ -10,13 +10,13 @@ use crate::notes::Notes;
 /// The options that the import reads, without and with a value.
 const FLAGS: &str = "agent-check backup check check-send-proxy check-ssl check-via-socks4 disabled non-stick ssl send-proxy \
     send-proxy-v2 send-proxy-v2-ssl send-proxy-v2-ssl-cn";
-const SETTINGS: &str = "addr check-proto check-sni crt downinter fall fastinter init-addr inter maxconn namespace observe \
+const SETTINGS: &str = "addr check-proto check-sni crt downinter fall fastinter id init-addr inter maxconn namespace observe \
     on-marked-down on-marked-up port resolvers rise slowstart socks4 source track usesrc verify weight";
 
 /// The options that matter only together with one of the above, or only to a proxy.
 const MINOR_FLAGS: &str = "allow-0rtt force-sslv3 force-tlsv1* no-* ssl-reuse stick tfo tls-tickets";
 const MINOR_SETTINGS: &str = "agent-addr agent-inter agent-port agent-send alpn ca-file check-alpn ciphers ciphersuites \
-    cookie crl-file error-limit guid id init-state interface log-proto max-reuse maxqueue minconn npn on-error pool-* proto \
+    cookie crl-file error-limit guid init-state interface log-proto max-reuse maxqueue minconn npn on-error pool-* proto \
     proxy-v2-options redir resolve-* sni ssl-max-ver ssl-min-ver tcp-ut verifyhost ws";
 
 /// The options that have no counterpart.

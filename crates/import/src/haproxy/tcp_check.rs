@@ -3,11 +3,18 @@
 use phalanx_config::{BytePattern, Exchange};
 
 use super::Obstacle;
+use super::keywords::is_among;
 use super::probe::{Expect, Reply, unsupported_expect};
 use super::sections::Line;
 use super::words::hex_byte;
-use crate::keepalived::passwords::is_credential;
 use crate::notes::Notes;
+
+/// The words of the requests that are printed. Any other word may be a password.
+const PUBLIC_WORDS: &str = "/ /health /healthz get head http/1.0 info isro mntr noop options persistence ping quit \
+    replication role ruok server srvr stat stats status version";
+
+/// The protocol headers of AMQP 0-9-1 and 1.0.
+const PUBLIC_REQUESTS: [&[u8]; 2] = [b"AMQP\x00\x00\x09\x01", b"AMQP\x00\x01\x00\x00"];
 
 pub(super) struct Dialogue {
     pub(super) request: Vec<u8>,
@@ -34,6 +41,11 @@ pub(super) fn read(rules: &[&Line], notes: &mut Notes) -> Result<Option<Dialogue
                 steps.push(Step { line, sent: request.len(), reply: reply(words, line, notes)? });
                 continue;
             }
+            ["send" | "send-lf" | "send-binary", _, ref rest @ ..]
+                if !matches!(rest, [] | ["comment", _]) =>
+            {
+                return Err(line.obstacle("its check's request has a space that is neither quoted nor escaped, which HAProxy refuses too"));
+            }
             ["send-lf", text, ..] if text.contains('%') => None,
             ["send" | "send-lf", text, ..] => {
                 (!text.contains(char::REPLACEMENT_CHARACTER)).then(|| text.into())
@@ -45,7 +57,7 @@ pub(super) fn read(rules: &[&Line], notes: &mut Notes) -> Result<Option<Dialogue
             bytes.ok_or_else(|| line.obstacle("its check has a rule that needs a script check"))?;
         // A check ends its connection by itself.
         if bytes.trim_ascii().eq_ignore_ascii_case(b"QUIT") && !steps.is_empty() {
-            notes.harmless(&line.location, "QUIT", "a check resets its connection when it has the reply");
+            notes.harmless(&line.location, "QUIT", "a check resets its connection when it has the reply, and does not test the rules from QUIT on");
             break;
         }
         has_variable |= line.has_variable;
@@ -59,22 +71,90 @@ pub(super) fn read(rules: &[&Line], notes: &mut Notes) -> Result<Option<Dialogue
         }
     }
     let Some(deciding) = deciding(&steps)? else { return Ok(None) };
-    let Step { line, sent, reply } = steps.swap_remove(deciding);
-    if !steps.is_empty() || sent < request.len() {
-        notes.changed(
+    let Step { line, sent, reply } = steps.remove(deciding);
+    let (earlier, later) = steps.split_at(deciding);
+    let (start, verified) = match reply {
+        Reply::Contains(_) => redis_acknowledgements(earlier, &request),
+        _ => (String::new(), 0),
+    };
+    for step in &earlier[verified..] {
+        notes.review_traffic(&step.line.location, format!(
+            "the check does not test this reply, so a server that fails only this rule passes, such as a Redis replica \
+             that is stale or loading and replies to PING with an error. It only expects the reply of line {}: use a script check if that matters",
+            line.location.line
+        ));
+    }
+    for step in later {
+        notes.review_traffic(&step.line.location, format!(
+            "the check ends with the reply of line {}, so a server that then hangs or fails this rule passes: use a \
+             script check if that matters",
+            line.location.line
+        ));
+    }
+    if !earlier.is_empty() {
+        notes.changed(&line.location, "the check sends the requests before this line at once");
+    }
+    if earlier.iter().any(|step| step.reply == reply) {
+        notes.review_traffic(
             &line.location,
-            "the check sends the requests before this line at once, and expects only this reply",
+            "an earlier reply has the same text, so a server that fails only this rule passes",
         );
     }
+    if sent < request.len() {
+        notes.changed(&line.location, "the check does not send the requests after this line");
+    }
     request.truncate(sent);
-    let text = String::from_utf8_lossy(&request).to_ascii_lowercase();
-    // Nothing tells a password in a binary protocol from its other bytes.
-    let is_binary = request.iter().any(|byte| !byte.is_ascii_graphic() && !byte.is_ascii_whitespace());
-    let is_secret = has_variable
-        || is_binary
-        || is_credential(&text)
-        || ["login", "cookie", "key"].iter().any(|word| text.contains(word));
-    Ok(Some(Dialogue { request, is_secret, expect: reply }))
+    let expect = match reply {
+        Reply::Contains(text) if verified > 0 => {
+            Reply::Both { start: BytePattern::from(start.as_bytes()).to_string(), text }
+        }
+        other => other,
+    };
+    let is_secret = has_variable || !is_public(&request);
+    Ok(Some(Dialogue { request, is_secret, expect }))
+}
+
+/// Returns the bytes with which Redis acknowledges the leading `AUTH`, `SELECT` and `PING` steps, and the number of those.
+fn redis_acknowledgements(steps: &[Step<'_>], request: &[u8]) -> (String, usize) {
+    let mut start = String::new();
+    let mut from = 0;
+    for (index, step) in steps.iter().enumerate() {
+        let command = String::from_utf8_lossy(&request[from..step.sent]).to_ascii_lowercase();
+        let acknowledgement = match redis_command(&command).as_deref() {
+            Some(["auth" | "select", _, ..]) => "+OK\r\n",
+            Some(["ping"]) => "+PONG\r\n",
+            _ => return (start, index),
+        };
+        if !matches!(&step.reply, Reply::Contains(text) if acknowledgement.contains(text.as_str())) {
+            return (start, index);
+        }
+        start += acknowledgement;
+        from = step.sent;
+    }
+    (start, steps.len())
+}
+
+/// Returns the words of a request that is exactly one Redis command, inline or as a RESP array.
+fn redis_command(request: &str) -> Option<Vec<&str>> {
+    let lines: Vec<&str> = request.lines().collect();
+    match lines[..] {
+        [line] if request.ends_with('\n') => Some(line.split_whitespace().collect()),
+        [header, ref rest @ ..] => {
+            let count: usize = header.strip_prefix('*')?.parse().ok()?;
+            let words: Vec<&str> = rest.iter().copied().skip(1).step_by(2).collect();
+            (words.len() == count).then_some(words)
+        }
+        [] => None,
+    }
+}
+
+/// Returns true if a request is known to have no password.
+fn is_public(request: &[u8]) -> bool {
+    let is_resp_length =
+        |word: &str| matches!(word.as_bytes(), [b'*' | b'$', b'0'..=b'9'] | [b'$', b'1', b'0'..=b'9']);
+    let text = String::from_utf8_lossy(request).to_ascii_lowercase();
+    PUBLIC_REQUESTS.contains(&request)
+        || text.split_ascii_whitespace().all(|word| is_among(word, PUBLIC_WORDS) || is_resp_length(word))
 }
 
 /// Returns the index of the step that tells servers apart: the only one that is more than an acknowledgement, or else the

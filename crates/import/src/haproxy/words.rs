@@ -1,9 +1,13 @@
 //! Splits a line into words, with HAProxy's quotes, escapes and environment variables (configuration.txt §2.2 and §2.3).
 
-use std::collections::BTreeMap;
-
+use super::keywords::is_among;
+use super::variables::Variables;
 use crate::keepalived::passwords::is_credential;
 use crate::limits::MAX_LINE_BYTES;
+
+/// The last parts of the variable names that show a value to be no password.
+const PUBLIC_NAMES: &str =
+    "ADDR ADDRESS DOMAIN HOST HOSTNAME IP METHOD PATH PORT SNI STATUS URI USER USERNAME VIP";
 
 /// The words of a line, and the variables in them.
 #[derive(Default)]
@@ -12,6 +16,8 @@ pub(super) struct Words {
     pub(super) has_variable: bool,
     /// True if the name of a variable suggests a password.
     pub(super) has_secret: bool,
+    /// True if the name of a variable does not rule out a password.
+    pub(super) has_opaque_variable: bool,
     /// The first variable that has neither a value nor a default.
     pub(super) unset: Option<String>,
     /// The first variable whose default was used.
@@ -19,7 +25,7 @@ pub(super) struct Words {
 }
 
 /// Bytes that are not UTF-8 become U+FFFD. An error never quotes the line, which may have a password.
-pub(super) fn split(line: &str, variables: &BTreeMap<String, String>) -> Result<Words, &'static str> {
+pub(super) fn split(line: &str, variables: &Variables) -> Result<Words, &'static str> {
     let mut splitter =
         Splitter { rest: line.as_bytes(), word: None, out: Words::default(), variables, expanded: 0 };
     let mut quote = None;
@@ -49,7 +55,7 @@ struct Splitter<'a> {
     rest: &'a [u8],
     word: Option<Vec<u8>>,
     out: Words,
-    variables: &'a BTreeMap<String, String>,
+    variables: &'a Variables,
     /// The bytes that variables have added.
     expanded: usize,
 }
@@ -131,9 +137,17 @@ impl Splitter<'_> {
             ["PORT", "HOST", "ADDR", "IP"].iter().any(|part| name.to_ascii_uppercase().contains(part));
         self.out.has_secret |=
             is_credential(&name) && (!is_address || name.to_ascii_uppercase().contains("PASSW"));
+        let last_part = name.rsplit('_').next().unwrap_or_default().to_ascii_uppercase();
+        self.out.has_opaque_variable |= !is_pseudo && !is_among(&last_part, PUBLIC_NAMES);
         let value = match (self.variables.get(&name), default) {
             _ if is_pseudo => name,
-            (Some(value), _) => value.clone(),
+            (Some(value), _) => {
+                self.out.has_secret |= value.has_secret;
+                self.out.unset = self.out.unset.take().or_else(|| value.unset.clone());
+                self.out.defaulted = self.out.defaulted.take().or_else(|| value.defaulted.clone());
+                value.text.clone()
+            }
+            (None, default) if !self.variables.is_unknown(&name) => default.unwrap_or_default(),
             (None, Some(default)) => {
                 self.out.defaulted.get_or_insert(name);
                 default

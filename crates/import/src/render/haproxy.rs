@@ -99,13 +99,17 @@ fn health(out: &mut Toml, check: &Check) {
                 None => {}
                 Some(Request::File(file)) => out.field("send_file", &*file.path.to_string_lossy()),
                 Some(Request::Plain(bytes)) => match std::str::from_utf8(bytes) {
-                    Ok(text) => text_field(out, "send", text),
-                    Err(_) => out.field("send_hex", BytePattern::from(&bytes[..]).to_string()),
+                    Ok(text) if !text.contains('\0') => text_field(out, "send", text),
+                    _ => out.field("send_hex", BytePattern::from(&bytes[..]).to_string()),
                 },
             }
             match expect {
                 Reply::Contains(text) => text_field(out, "expect", text),
                 Reply::Begins(digits) => out.field("expect_hex", &**digits),
+                Reply::Both { start, text } => {
+                    text_field(out, "expect", text);
+                    out.field("expect_hex", &**start);
+                }
             }
         }
         Probe::Http(probe) => {

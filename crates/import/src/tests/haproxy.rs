@@ -144,9 +144,15 @@ fn settings_have_their_counterparts() {
         ("option httpchk;http-check expect rstatus (2|3)[0-9]{2}|401", "expect_status = [\"200-399\", 401]"),
         ("option httpchk;http-check connect port 9;default-server check-ssl", "kind = \"http\""),
         ("option httpchk;http-check connect default;default-server check-ssl", "kind = \"https\""),
-        ("option tcp-check;tcp-check send D;tcp-check expect string d | option tcp-check", "send = \"D\""),
-        ("option tcp-check;tcp-check send D | tcp-check send O;tcp-check expect string o", "send = \"O\""),
-        ("tcp-check send O;tcp-check expect string o", "kind = \"tcp\"\ninterval = \"2s\""),
+        (
+            "option tcp-check;tcp-check send PING;tcp-check expect string d | option tcp-check",
+            "send = \"PING\"",
+        ),
+        (
+            "option tcp-check;tcp-check send PING | tcp-check send INFO;tcp-check expect string o",
+            "send = \"INFO\"",
+        ),
+        ("tcp-check send INFO;tcp-check expect string o", "kind = \"tcp\"\ninterval = \"2s\""),
         ("option mysql-check user probe", "kind = \"mysql\"\nuser = \"probe\""),
         ("option pgsql-check user app", "user = \"app\"\ndatabase = \"app\""),
         (
@@ -271,6 +277,135 @@ fn line_ends_tabs_and_a_byte_order_mark_change_nothing() {
         let other = converted(&format!("\u{feff}{}", text.replace("    ", "\t").replace('\n', " \r\n")));
         assert_eq!((plain.toml, plain.notes), (other.toml, other.notes));
     }
+}
+
+fn with_global(global: &str, lines: &str) -> String {
+    format!("global\n{}\n{}", global.replace(';', "\n"), listen(lines))
+}
+
+#[track_caller]
+fn assert_refused(text: &str, reason: &str) {
+    let outcome = run(text, &usual());
+    let shown = format!("{outcome:?}");
+    assert!(
+        outcome.result.is_err() && shown.contains(reason) && !shown.contains("hunter2"),
+        "{text}: {shown}"
+    );
+}
+
+#[test]
+fn global_section_changes_the_environment() {
+    for (global, address) in [
+        ("setenv VIP 10.1.0.1", "10.1.0.1"),
+        ("presetenv VIP 10.1.0.1", "10.0.1.100"),
+        ("unsetenv A VIP;presetenv VIP 10.1.0.1", "10.1.0.1"),
+        ("unsetenv VIP", "10.2.0.2"),
+        ("resetenv A", "10.2.0.2"),
+        ("resetenv VIP", "10.0.1.100"),
+        ("setenv A 10.3;setenv VIP \"$A.0.3\"", "10.3.0.3"),
+    ] {
+        converted(&with_global(global, "tcp-request connection reject unless { src \"${VIP-10.2.0.2}\" }"))
+            .has(&format!("allowed_sources = [\"{address}/32\"]"));
+    }
+    let rule = ".if defined(PROD);tcp-request connection reject unless { src 10.1.0.1 };.endif";
+    converted(&with_global("setenv PROD 1", rule))
+        .has("allowed_sources = [\"10.1.0.1/32\"]")
+        .is_silent_on("PROD");
+    converted(&with_global("unsetenv PROD", rule)).lacks("allowed_sources = ").is_silent_on("PROD");
+}
+
+#[test]
+fn restriction_that_depends_on_an_unset_variable_is_refused() {
+    for (global, lines) in [
+        ("", ".if defined(PROD);.if 1;tcp-request connection reject;.endif;.endif"),
+        ("", ".if 0;.elif streq(\"$PROD\",1);acl bad src 10.0.0.1;.endif"),
+        ("", ".if defined(PROD);.else;tcp-request connection accept;.endif"),
+        ("", "tcp-request connection reject unless { src \"${PROD-0.0.0.0/0}\" }"),
+        ("setenv A \"$PROD\"", ".if \"$A\";tcp-request connection reject;.endif"),
+        (".if defined(PROD);setenv A 1;.endif", ""),
+    ] {
+        assert_refused(&with_global(global, lines), "unsetenv PROD");
+    }
+}
+
+#[test]
+fn redis_must_acknowledge_the_commands_before_the_role() {
+    let role = r"tcp-check send info\ replication\r\n;tcp-check expect string role:slave";
+    let pong = "2b 50 4f 4e 47 0d 0a";
+    for (rules, start) in [
+        (r"tcp-check send PING\r\n", pong.to_owned()),
+        (r"tcp-check send *1\r\n$4\r\nPING\r\n", pong.to_owned()),
+        (
+            r"tcp-check send AUTH\ x\r\n;tcp-check expect string +OK;tcp-check send PING\r\n",
+            format!("2b 4f 4b 0d 0a {pong}"),
+        ),
+    ] {
+        converted(&listen(&format!("option tcp-check;{rules};tcp-check expect string +PONG;{role}")))
+            .has(&format!("expect = \"role:slave\"\nexpect_hex = \"{start}\""))
+            .has("replicas_only = true")
+            .is_silent_on("passes");
+    }
+}
+
+#[test]
+fn each_untested_reply_has_a_note() {
+    let check =
+        |rules: &str| converted(&listen(&format!("option tcp-check;{rules}").replace(';', ";tcp-check ")));
+    check(r"expect string 220;send NOOP\r\n;expect string +OK").notes(8, "hangs or fails this rule passes");
+    check(r"expect string +OK;send STAT\r\n;expect string up").notes(6, "fails only this rule passes");
+    check(r"send A\r\n;expect string +OK;send B\r\n;expect string +OK").notes(9, "same text");
+    check("expect min-recv 9 string up").notes(6, "min-recv");
+}
+
+#[test]
+fn only_known_requests_are_printed() {
+    let check = |send: &str| listen(&format!("option tcp-check;tcp-check {send};tcp-check expect string up"));
+    converted(&check(r#"send "verify admin hunter2\r\n""#)).has("send_file = \"a.request\"").lacks("hunter2");
+    converted(&check("send-binary 414d515000000901")).has("send_hex = \"41 4d 51 50 00 00 09 01\"");
+    assert_refused(&check("send AUTH hunter2"), "neither quoted nor escaped");
+}
+
+#[test]
+fn variable_that_may_be_a_password_is_not_printed() {
+    for lines in [
+        "option tcp-check;tcp-check expect string \"$P\"",
+        "option httpchk;http-check expect string \"$P\"",
+        "option httpchk GET \"/$P\"",
+        "option mysql-check user \"$P\"",
+        "option mysql-check user \"$DB_USER\"",
+    ] {
+        assert_refused(
+            &with_global("setenv P hunter2;setenv DB_USER \"$REDIS_PASSWORD\"", lines),
+            "password",
+        );
+    }
+    converted(&with_global("setenv DB_USER u", "option mysql-check user \"$DB_USER\"")).has("user = \"u\"");
+}
+
+#[test]
+fn balance_first_follows_the_ids() {
+    let text = listen("balance first;server t 10.0.1.22 id 3;server u 10.0.1.23 id 1");
+    assert_eq!(converted(&text).backends(), ["10.0.1.23", "10.0.1.22", "10.0.1.21"]);
+}
+
+#[test]
+fn dst_port_has_operators_and_open_ranges() {
+    for (patterns, holds) in [
+        ("ge 80", true),
+        ("gt 80", false),
+        ("le 1 80", true),
+        ("lt 80", false),
+        ("81:", false),
+        (":80", true),
+    ] {
+        let rule = format!("tcp-request connection reject if {{ dst_port {patterns} }} {{ src 10.0.0.1 }}");
+        assert_eq!(converted(&listen(&rule)).toml.contains("denied_sources = "), holds, "{patterns}");
+    }
+}
+
+#[test]
+fn missing_option_is_reported_without_notes() {
+    assert_eq!(run(PATRONI, &Options { sources: Vec::new(), ..usual() }).notes, []);
 }
 
 proptest! {

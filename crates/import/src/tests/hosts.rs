@@ -71,7 +71,8 @@ fn floating_address_outside_the_hosts_subnets_names_its_interface() {
     let text = "vrrp_instance a {\ninterface eth0\nvirtual_ipaddress {\n203.0.113.100/24\n}\n}";
     let master = Host(&[("eth0", "192.0.2.11"), ("eth0", "203.0.113.100")]);
     on(&master, text, &options()).has("interface = \"eth0\"").notes(4, "brings no route");
-    on(&master, text, &options()).notes(4, "`ip route add 203.0.113.0/24 dev eth0`");
+    on(&master, text, &options())
+        .notes(4, "`ip route add 203.0.113.0/24 dev eth0` on every machine that has no address");
     on(&master, &text.replace("203.0.113.100/24", "2001:db8:9::100/64"), &options())
         .notes(4, "`ip route add 2001:db8:9::/64 dev eth0`");
     on(&master, &text.replace("/24", "/32"), &options()).notes(4, "by other routes").is_silent_on("ip route");

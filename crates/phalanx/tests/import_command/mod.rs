@@ -77,4 +77,10 @@ fn haproxy_directory_is_read_in_order_and_the_password_goes_to_a_file() {
     let checked = phalanx(&["check", "--show", show(&path("phalanx.toml"))]);
     assert!(checked.status.success() && text(&checked.stdout).contains("send_file"), "{checked:?}");
     assert!(!format!("{imported:?} {checked:?}").contains("hunter2"));
+
+    fs::write(path("2.cfg"), section.replace("hunter2", "hunter3")).expect("write");
+    let changed = phalanx(&[&["import", show(&directory.0)], &options[..]].concat());
+    assert_eq!(changed.status.code(), Some(2), "{changed:?}");
+    let without_length = phalanx(&["import", show(&directory.0), "--source", "203.0.113.224"]);
+    assert!(text(&without_length.stderr).contains("prefix length"), "{without_length:?}");
 }

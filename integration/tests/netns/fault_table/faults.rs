@@ -81,6 +81,9 @@ impl Fault {
 
     /// Returns true if the server on the member is out of the clients' reach.
     pub(super) fn takes_server(self, recipe: Recipe) -> bool {
+        if recipe == Recipe::SharedHosts {
+            return matches!(self, Self::PowerLoss | Self::Cable | Self::SilentPort);
+        }
         recipe == Recipe::FloatingIp
             && matches!(
                 self,
@@ -120,9 +123,11 @@ impl Fault {
                 &["clients_unreachable", "member_not_on_lan", "router_misses_member"]
             }
             (Self::Cable | Self::SilentPort, _) => OF_ISOLATION,
-            (Self::PowerLoss, Recipe::FloatingIp) => &["backend_unhealthy", "no_next_hop"],
+            (Self::PowerLoss, Recipe::FloatingIp | Recipe::SharedHosts) => {
+                &["backend_unhealthy", "no_next_hop"]
+            }
             (Self::LostRoute | Self::WrongGateway, Recipe::FloatingIp) => &["backend_unhealthy"],
-            (Self::HandOffsBlocked, Recipe::Bgp) => &["member_isolated"],
+            (Self::HandOffsBlocked, Recipe::Bgp | Recipe::SharedHosts) => &["member_isolated"],
             // Each member suspects the other, so both claim the addresses until one cedes them.
             (Self::HandOffsBlocked, _) => &["split_brain"],
             _ => &[],

@@ -128,6 +128,8 @@ rows! {
     floating_ip_with_faults_of_the_holder: FloatingIp, Holder;
     floating_ip_with_faults_of_the_standby: FloatingIp, Other;
     bgp_with_faults_of_one_of_three: Bgp, Holder;
+    shared_hosts_with_faults_of_the_holder: SharedHosts, Holder;
+    shared_hosts_with_faults_of_another: SharedHosts, Other;
     proxies_with_faults_of_the_holder: Proxies, Holder;
     proxies_with_faults_of_the_standby: Proxies, Other;
 }

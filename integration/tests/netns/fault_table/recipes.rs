@@ -34,13 +34,15 @@ pub(super) enum Recipe {
     FloatingIp,
     /// Three members with BGP, BFD and `snat`.
     Bgp,
+    /// Three members with ARP and `snat`, each beside a server.
+    SharedHosts,
     /// keepalived and HAProxy in the place of [`Self::Pair`].
     Proxies,
 }
 
 impl Recipe {
     pub(super) fn members(self) -> u32 {
-        if self == Self::Bgp { 3 } else { 2 }
+        if matches!(self, Self::Bgp | Self::SharedHosts) { 3 } else { 2 }
     }
 
     pub(super) fn cluster_subnet(self) -> u8 {
@@ -73,6 +75,10 @@ impl Recipe {
                 service("datagrams", format!("protocol = \"udp\"\n{direct}")) + &checked(direct)
             }
             Self::FloatingIp => checked("backends = \"members\"".to_owned()),
+            Self::SharedHosts => {
+                let own = [1, 2, 3].map(|id| format!("{{ address = \"{}\" }}", V4.member(id))).join(", ");
+                checked(format!("method = \"snat\"\nsource = \"{source}/29\"\nbackend = [{own}]"))
+            }
             _ => checked(format!("method = \"snat\"\nsource = \"{source}/29\"\n{backend}")),
         }
     }
@@ -92,7 +98,7 @@ pub(super) struct Site {
 impl Site {
     pub(super) fn start(recipe: Recipe) -> Self {
         let mut network = network(recipe);
-        let servers = if recipe == Recipe::FloatingIp {
+        let servers = if matches!(recipe, Recipe::FloatingIp | Recipe::SharedHosts) {
             network.members.iter().zip(1..).map(|(host, id)| Server::start(host, id, None)).collect()
         } else {
             vec![Server::start(&network.near, 0, recipe.has_udp().then(|| recipe.vip()))]

@@ -127,7 +127,7 @@ impl Fault {
                 &["backend_unhealthy", "no_next_hop"]
             }
             (Self::LostRoute | Self::WrongGateway, Recipe::FloatingIp) => &["backend_unhealthy"],
-            (Self::HandOffsBlocked, Recipe::Bgp) => &["member_isolated"],
+            (Self::HandOffsBlocked, Recipe::Bgp | Recipe::SharedHosts) => &["member_isolated"],
             // Each member suspects the other, so both claim the addresses until one cedes them.
             (Self::HandOffsBlocked, _) => &["split_brain"],
             _ => &[],

@@ -2,13 +2,16 @@
 //! interfere, and a cell each for no fault, a crash, a reboot and a clean restart.
 //!
 //! A cell fails if a connection breaks, a client gets another's bytes, or a problem is false. Without a fault, the VIP must stay
-//! where it is. After the members' last probe, a cell uses its idle connections, which must then be the only active ones.
+//! where it is. After the members' last probe, a cell uses its idle connections, and compares the members' count with the server's.
 
 mod settings;
 
 use std::collections::BTreeSet;
+use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
+
+use phalanx_integration::stdout_of;
 
 use self::settings::Surrounding;
 use super::faults::Fault;
@@ -87,8 +90,14 @@ impl Run {
         let broken = idle.count_broken();
         if broken > 0 {
             failures.push(format!("{broken} idle connections broke"));
-        } else if !is_soon(LONGEST_RECOVERY / 3, || self.active_connections() == IDLE) {
-            failures.push(format!("{} connections count as active, not {IDLE}", self.active_connections()));
+        } else if !is_soon(LONGEST_RECOVERY / 3, || {
+            (IDLE..=self.server_sockets()).contains(&self.active_connections())
+        }) {
+            failures.push(format!(
+                "{} connections count as active, and the server has {}",
+                self.active_connections(),
+                self.server_sockets()
+            ));
         }
         failures
     }
@@ -116,6 +125,12 @@ impl Run {
 
     fn bar_new_connections(&self, is_barred: bool) {
         self.surroundings.iter().for_each(|one| one.bar_new_connections(&self.site, is_barred));
+    }
+
+    /// The server keeps a socket whose client's FIN a NAT has dropped, so it may have more than the idle ones.
+    fn server_sockets(&self) -> usize {
+        let filter = ["-Htn", "state", "established", "dst", "10.0.1.224/29"];
+        stdout_of(&self.site.network.near, Command::new("ss").args(filter)).lines().count()
     }
 
     fn active_connections(&self) -> usize {

@@ -102,6 +102,8 @@ impl World {
                 }
             }
             (_, Some(other)) if other.flow != flow => {
+                let occupied = &mut self.flows[flow].occupied;
+                *occupied = occupied.saturating_add(u8::from(packet.kind == Kind::Syn));
                 let Socket { flow, life, .. } = other;
                 self.send_segment(Segment {
                     flow,

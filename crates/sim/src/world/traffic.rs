@@ -7,6 +7,7 @@ use std::time::Duration;
 use phalanx_flow::cache_fill::FRESH_MS;
 use phalanx_flow::encap::BareSegment;
 use phalanx_flow::packet::{PacketKind, tcp_flags};
+use phalanx_flow::source_nat::MAX_POOL_SIZE;
 use phalanx_flow::{Arrival, FlowKey};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
@@ -128,6 +129,8 @@ pub struct Flow {
     pub waiting_since: Option<Duration>,
     /// The backends that received a SYN or datagram of this connection.
     pub asked: BTreeSet<usize>,
+    /// With source NAT, the number of its SYNs that have met another connection's socket.
+    pub(super) occupied: u8,
     /// Its packets enter at the next site.
     pub(super) detoured: bool,
     /// The number of datagrams that reached a backend.
@@ -235,6 +238,7 @@ impl World {
                 backend_dead_since: None,
                 waiting_since: None,
                 asked: BTreeSet::new(),
+                occupied: 0,
                 detoured: false,
                 heard: 0,
                 sequence: 0,
@@ -399,6 +403,7 @@ impl World {
         entry.established = None;
         entry.closed_at = None;
         entry.asked.clear();
+        entry.occupied = 0;
         entry.unreported.clear();
         entry.heard = 0;
         entry.sent = 0;
@@ -722,7 +727,7 @@ impl World {
                 if entry.phase != Phase::Opening {
                     return;
                 }
-                self.source_counts.late += u64::from(entry.tries > 0);
+                self.source_counts.late += u64::from(entry.tries > 0 && entry.occupied < MAX_POOL_SIZE);
                 entry.phase = Phase::Open;
                 (entry.backend, entry.source) = (Some(backend), source);
                 entry.unanswered = None;

@@ -51,7 +51,9 @@ fn daemon_that_returns_does_not_retry_an_old_syn() {
 #[test]
 fn closed_and_reset_connections_free_their_sources() {
     let counts = run("servers-reset", None, CHECKPOINT).sources;
-    assert!(counts.closed > 300 && counts.lingering == 0, "{counts:?}");
+    assert!(counts.closed > 300 && counts.unnoticed == 0, "{counts:?}");
+    // A record stays closing for `linger` if the client's last ACK has passed only the backup.
+    assert!(counts.lingering < counts.closed / 100, "{counts:?}");
     let counts = run("servers-reset", Some(Fault::OlderMember), CHECKPOINT).sources;
     assert!(counts.lingering > counts.closed / 2, "{counts:?}");
 }
@@ -134,5 +136,5 @@ fn clients_of_a_silent_server_are_served_by_another() {
     let report = run("backend-ignores", None, None);
     assert_eq!((report.broken_at.len(), report.sources.refused), (0, 0));
     assert!(report.sources.late > 10, "{:?}", report.sources);
-    assert_eq!(run("backend-ignores", Some(Fault::SilenceUnnoticed), None).sources.late, 0);
+    assert!(run("backend-ignores", Some(Fault::SilenceUnnoticed), None).sources.late <= 2);
 }

@@ -507,6 +507,23 @@ fn survivor_asks_the_server_about_the_newest_connections_of_a_lost_owner() {
 }
 
 #[test]
+fn new_owner_asks_the_server_about_the_newest_connections_after_a_join() {
+    let mut cluster = Cluster::of_three(&[patient_service()]);
+    let moved = (0..u16::MAX).find(|n| cluster.holders(*n) == [3, 1]).expect("a flow");
+    let kept = (0..u16::MAX).find(|n| cluster.holders(*n) == [2, 1]).expect("a flow");
+    cluster.see(&[1, 2], &[3], 2, None);
+    cluster.set_next_hops();
+    cluster.pass(TIME_WAIT + CLOSED_UNSEEN_WITHIN);
+    cluster.open_translated(1, moved);
+    cluster.open_translated(1, kept);
+    cluster.step(TICK);
+    cluster.see(&[1, 2, 3], &[], 3, None);
+    cluster.set_next_hops();
+    cluster.pass(TIME_WAIT + 2 * TICK);
+    assert_eq!([1, 2, 3].map(|id| cluster.members[&id].0.counters().server_probes.sent), [0, 0, 1]);
+}
+
+#[test]
 fn further_reset_after_the_probe_of_the_client_begins_the_probes_again() {
     let mut cluster = Cluster::of_three(&[patient_service()]);
     let reply = cluster.open_translated(1, 0);

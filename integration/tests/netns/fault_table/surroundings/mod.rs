@@ -22,7 +22,7 @@ use super::{LEAST_FAULT, LONGEST_RECOVERY, Target, WARM_UP};
 /// By this time after their start, the members have seen the router answer their pings.
 const LEARNING: Duration = Duration::from_secs(3);
 
-/// The members probe the newest connections 65 s after they have lost a holder.
+/// The members probe the newest connections 65 s after a change of their holders.
 const LAST_PROBE: Duration = Duration::from_secs(67);
 
 const IDLE: usize = 12;
@@ -76,6 +76,7 @@ impl Run {
         } else {
             failures.extend(self.watch(2 * LEAST_FAULT, &[], Some(holder)));
         }
+        self.site.daemons.until_settled();
         self.bar_new_connections(false);
         self.site.until_settled();
         failures.extend(traffic.finish().broken(None, |_| false));

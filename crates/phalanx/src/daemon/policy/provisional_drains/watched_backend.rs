@@ -31,6 +31,8 @@ pub(super) struct WatchedBackend {
     /// The backends that take its place, each with its count of connections before it did. Empty while it is in use.
     substitutes: Vec<(Route, u64)>,
     failover: Failover,
+    /// The substitute behind [`Failover::Replaced`] has passed a check since this backend began to fail.
+    is_replacement_confirmed: bool,
     /// The latest override of an operator that this member has seen.
     operator_version: Option<Version>,
     /// Its failed checks since it was last in use.
@@ -75,10 +77,19 @@ enum Failover {
     None,
     /// It has failed for this member, and is not drained.
     Undrained,
-    /// Likewise, and a working substitute has got a connection.
+    /// Likewise, and a substitute has got a connection and has failed no check since.
     Replaced(Peers),
     /// It has had a provisional drain, which may be cleared before it is back in use here.
     Provisional,
+}
+
+/// Whether a substitute has got a connection, and has failed no check since.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum SubstituteUse {
+    None,
+    Unconfirmed,
+    /// It has also passed a check since the backend began to fail.
+    Confirmed,
 }
 
 /// What the peers' latest votes say of a backend that this member finds unhealthy.
@@ -185,12 +196,20 @@ impl WatchedBackend {
                 self.used_at = Some(now);
             }
         }
-        if self.failover == Failover::Undrained && self.has_used_working_substitute(checks, traffic) {
-            self.failover = Failover::Replaced(Peers::NotAsked);
+        if self.failover == Failover::Undrained || self.awaits_votes() && !self.is_replacement_confirmed {
+            let substitute = self.substitute_use(checks, traffic);
+            self.is_replacement_confirmed = substitute == SubstituteUse::Confirmed;
+            if substitute == SubstituteUse::None {
+                self.failover = Failover::Undrained;
+            } else if self.failover == Failover::Undrained {
+                self.failover = Failover::Replaced(Peers::NotAsked);
+            }
         }
         let is_returning = self.is_usable || check.failing_since.is_none();
         let outcome = match self.failover {
             Failover::Provisional if self.has_used_substitute(traffic) => Some(Outcome::FirmDrain),
+            // The backend's return cannot wait for the substitute's next check.
+            Failover::Replaced(_) if !self.is_replacement_confirmed && !is_returning => None,
             Failover::Replaced(Peers::NoObjection) => Some(Outcome::FirmDrain),
             Failover::Replaced(Peers::NotAsked) if is_returning => Some(Outcome::FirmDrain),
             Failover::Replaced(Peers::ObjectSince(at)) if is_returning || now > at + detection => {
@@ -291,24 +310,25 @@ impl WatchedBackend {
         self.substitutes.iter().any(|(route, before)| connections(traffic(), route) > *before)
     }
 
-    /// A member that is cut off from all backends sends SYNs to the one whose check fails last. So a substitute counts only
-    /// if it has passed a check since this backend began to fail, and has failed none since its connection.
-    fn has_used_working_substitute<'a>(
-        &mut self,
-        checks: Checks<'_>,
-        traffic: impl Fn() -> &'a Totals,
-    ) -> bool {
-        let Some(failures) = self.failures else { return false };
-        let mut is_used = false;
+    /// A member that is cut off from all backends sends SYNs to the one whose check fails last. So a substitute's connection
+    /// stops counting when its check fails.
+    fn substitute_use<'a>(&mut self, checks: Checks<'_>, traffic: impl Fn() -> &'a Totals) -> SubstituteUse {
+        let failing_since = self.failures.map(|failures| failures.since);
+        let mut found = SubstituteUse::None;
         for (route, before) in &mut self.substitutes {
-            let Some(check) = checks(route.backend) else { continue };
+            let check = checks(route.backend);
             let count = connections(traffic(), route);
-            if check.failing_since.is_some() {
+            if check.as_ref().is_some_and(|check| check.failing_since.is_some()) {
                 *before = count;
             }
-            is_used |= count > *before && check.last_success_at > Some(failures.since);
+            if count <= *before {
+                continue;
+            }
+            let has_passed =
+                failing_since.is_some() && check.and_then(|check| check.last_success_at) > failing_since;
+            found = found.max(if has_passed { SubstituteUse::Confirmed } else { SubstituteUse::Unconfirmed });
         }
-        is_used
+        found
     }
 }
 

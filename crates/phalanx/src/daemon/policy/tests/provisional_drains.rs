@@ -268,3 +268,34 @@ fn primary_that_was_down_at_the_start_counts_as_failed_once_a_spare_is_used() {
         assert_eq!(replaced(), [], "an undrain must be the last word");
     }
 }
+
+#[test]
+fn primary_that_returns_before_the_spares_next_check_is_drained_or_disputed() {
+    for (vote, is_spare_failing, drained, disputed) in
+        [(Vote::NotUnhealthy, false, 0, 1), (Vote::Unhealthy, false, 1, 0), (Vote::NotUnhealthy, true, 0, 0)]
+    {
+        let [healthy, failed] = ["..", "x."]
+            .map(|backends| Cluster::with(backends, ".", |service| service.backends[1].spare = true));
+        let now = failed.now;
+        let overrides = Overrides::default();
+        let mut drains = ProvisionalDrains::default();
+        drains.handle_health(now, &healthy.effective.services, &healthy.health, Totals::default);
+        drains.handle_health(now, &failed.effective.services, &failed.health, Totals::default);
+        let spare = route(failed.service(), &failed.service().backends[1]);
+        let mut traffic = Totals::default();
+        traffic.add(spare, Traffic { connections: 1, ..Traffic::default() });
+        let poll = |drains: &mut ProvisionalDrains, is_primary_failing: bool, is_spare_failing: bool| {
+            let check = |key, id| {
+                let is_failing = if id == spare.backend { is_spare_failing } else { is_primary_failing };
+                Some(CheckHistory { failing_since: is_failing.then_some(now), ..no_result(key, id) })
+            };
+            drains.poll_failovers(now, &overrides, check, || traffic.clone()).drains.len()
+        };
+        assert_eq!(poll(&mut drains, true, false), 0);
+        drains.poll_query(now, &overrides);
+        drains.handle_votes(now, &vec![(PEER, Ok(vec![vote]))], &overrides);
+        assert_eq!(poll(&mut drains, true, is_spare_failing), 0, "this member may be cut off");
+        assert_eq!(poll(&mut drains, false, false), drained, "{vote:?} {is_spare_failing}");
+        assert_eq!(drains.poll_disputed(&overrides).len(), disputed, "{vote:?} {is_spare_failing}");
+    }
+}

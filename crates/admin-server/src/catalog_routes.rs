@@ -89,7 +89,7 @@ pub(crate) async fn apply<S: CatalogSource>(
         (status = 412, description = "`If-Match` does not have the catalog's tag", body = Problem),
     )
 )]
-pub(crate) async fn export<S: CatalogSource>(
+pub(crate) async fn export<S: AdminSource + CatalogSource>(
     State(source): State<Arc<S>>,
     uri: Uri,
     headers: HeaderMap,
@@ -116,6 +116,13 @@ pub(crate) async fn export<S: CatalogSource>(
     let Tagged { mut value, etag } = source.export(sources).await?;
     if let Some(site) = site {
         value.service.retain(|service| service.has_only_site(&site));
+        if value.service.is_empty() && source.members().await.sites.iter().all(|known| known.name != site) {
+            let error = format!(
+                "no member or service has the site {}: check its spelling",
+                phalanx_config::shown(&site)
+            );
+            return Err(ApiError::bad_parameter("site", error));
+        }
     }
     let mut response = match preconditions.short_response(etag.as_deref()) {
         Some(response) => response,

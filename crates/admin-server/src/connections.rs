@@ -40,7 +40,11 @@ struct Connection {
 }
 
 /// Serves connections until the sender of `stopped` is dropped. Closes those that send no request for `idle_timeout`.
-pub(crate) async fn serve(listener: impl Listener, idle_timeout: Duration, mut stopped: watch::Receiver<()>) {
+pub(crate) async fn serve<L: Listener>(
+    listener: L,
+    idle_timeout: Duration,
+    mut stopped: watch::Receiver<()>,
+) {
     let listener = Arc::new(listener);
     let mut open: VecDeque<Connection> = VecDeque::new();
     loop {
@@ -69,7 +73,7 @@ pub(crate) async fn serve(listener: impl Listener, idle_timeout: Duration, mut s
                 _ = stopped.changed() => return,
             };
             match client {
-                Ok(Ok(client)) => serve_client(client, own_activity, idle_timeout, stopped).await,
+                Ok(Ok(client)) => serve_client::<L>(client, own_activity, idle_timeout, stopped).await,
                 Ok(Err(error)) => tracing::debug!(%error, "cannot set up an admin connection"),
                 Err(_) => {}
             }
@@ -85,7 +89,7 @@ pub(crate) async fn serve(listener: impl Listener, idle_timeout: Duration, mut s
 }
 
 /// Serves one connection. Errors are ignored: the client disconnected or did not speak HTTP.
-async fn serve_client(
+async fn serve_client<L: Listener>(
     Client { mut stream, peer, router }: Client,
     activity: Arc<tokio::sync::Mutex<()>>,
     idle_timeout: Duration,
@@ -103,6 +107,7 @@ async fn serve_client(
     {
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
+            .half_close(L::ALLOWS_HALF_CLOSE)
             .header_read_timeout(idle_timeout)
             .serve_connection(TokioIo::new(&mut stream), service);
         tokio::pin!(connection);

@@ -64,7 +64,7 @@ use crate::caller::Peer;
 use crate::connections::{IDLE_TIMEOUT, serve};
 pub use crate::credentials::Credentials;
 pub use crate::dns_rebinding::local_names_only;
-use crate::listeners::{Tcp, Unix};
+use crate::listeners::{Pollers, Tcp, Unix};
 pub use crate::openapi::openapi;
 pub use crate::router::{health_only_router, router};
 use crate::socket::SocketFile;
@@ -116,8 +116,7 @@ impl AdminServer {
                 let health_listener = health_listener.map(TcpListener::from_std).transpose()?;
                 let pollers = async {
                     let Some(listener) = health_listener else { return };
-                    serve(Tcp { listener, plain: poller_routes, tls: None }, IDLE_TIMEOUT, stopped.clone())
-                        .await;
+                    serve(Pollers { listener, router: poller_routes }, IDLE_TIMEOUT, stopped.clone()).await;
                 };
                 tokio::join!(serve(tcp, IDLE_TIMEOUT, stopped.clone()), unix, pollers);
                 io::Result::Ok(())

@@ -1,4 +1,4 @@
-//! The two kinds of listener. Each identifies its clients, and picks the routes that a connection may use.
+//! The kinds of listener. Each identifies its clients, and picks the routes that a connection may use.
 
 use std::io;
 use std::sync::Arc;
@@ -27,13 +27,15 @@ pub(crate) struct Client {
 
 /// A TCP or Unix listener.
 pub(crate) trait Listener: Send + Sync + 'static {
+    /// Whether a client that half-closes gets its response. Otherwise the end of its input cancels its request.
+    const ALLOWS_HALF_CLOSE: bool = false;
     type Accepted: Send + 'static;
     fn accept(&self) -> impl Future<Output = io::Result<Self::Accepted>> + Send;
     /// Prepares a connection for HTTP. It runs in the connection's own task, because it waits for the client.
     fn prepare(self: Arc<Self>, accepted: Self::Accepted) -> impl Future<Output = io::Result<Client>> + Send;
 }
 
-/// The listener on `admin.listen` or `admin.health_listen`. With TLS, the same port serves both HTTPS and plain HTTP.
+/// The listener on `admin.listen`. With TLS, the same port serves both HTTPS and plain HTTP.
 pub(crate) struct Tcp {
     pub(crate) listener: TcpListener,
     /// The routes for plain HTTP.
@@ -62,6 +64,26 @@ impl Listener for Tcp {
             }
         }
         Ok(Client { stream: Box::new(stream), peer, router: self.plain.clone() })
+    }
+}
+
+/// The listener on `admin.health_listen`. Its routes respond at once, so no request needs to be cancelled.
+pub(crate) struct Pollers {
+    pub(crate) listener: TcpListener,
+    pub(crate) router: Router,
+}
+
+impl Listener for Pollers {
+    const ALLOWS_HALF_CLOSE: bool = true;
+    type Accepted = TcpStream;
+
+    async fn accept(&self) -> io::Result<TcpStream> {
+        Ok(self.listener.accept().await?.0)
+    }
+
+    async fn prepare(self: Arc<Self>, stream: TcpStream) -> io::Result<Client> {
+        let peer = Peer::Tcp(stream.peer_addr()?);
+        Ok(Client { stream: Box::new(stream), peer, router: self.router.clone() })
     }
 }
 

@@ -64,10 +64,14 @@ pub(crate) fn poller_router<S: AdminSource>(source: Arc<S>) -> Router {
 
 /// Returns the health routes. All other paths are refused with `error`.
 fn probes<S: AdminSource>(source: Arc<S>, error: &'static str) -> Router {
+    // HAProxy's `option httpchk` sends OPTIONS by default.
     Router::new()
-        .route("/healthz", get(health::<S>).fallback(no_method))
-        .route(service_health_route::PATH, get(service_health::<S>).fallback(no_method))
-        .route("/livez", get(liveness::<S>).fallback(no_method))
+        .route("/healthz", get(health::<S>).options(health::<S>).fallback(no_method))
+        .route(
+            service_health_route::PATH,
+            get(service_health::<S>).options(service_health::<S>).fallback(no_method),
+        )
+        .route("/livez", get(liveness::<S>).options(liveness::<S>).fallback(no_method))
         .fallback(async move || ApiError::new(StatusCode::FORBIDDEN, error))
         .layer(middleware::from_fn(negotiate_problem_type))
         .with_state(source)

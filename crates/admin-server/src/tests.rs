@@ -54,8 +54,10 @@ async fn listener_for_pollers_serves_only_the_health_routes() {
         ("/", 403),
     ] {
         let routes = router::poller_router(Arc::new(Fake { ready: true }));
-        let response = routes.oneshot(Request::get(path).body(Body::empty()).unwrap()).await.unwrap();
-        assert_eq!(response.status(), status, "{path}");
+        for method in ["GET", "HEAD", "OPTIONS"] {
+            let request = Request::builder().method(method).uri(path).body(Body::empty()).unwrap();
+            assert_eq!(routes.clone().oneshot(request).await.unwrap().status(), status, "{method} {path}");
+        }
     }
 }
 

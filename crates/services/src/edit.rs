@@ -152,6 +152,9 @@ impl Editor<'_> {
         if let Some(why) = site.and_then(|site| sites::refusal(site, self.stated(desired))) {
             return Err(EditRefusal::Other(Refusal::Conflict(why)));
         }
+        if let Some(why) = self.wrong_document_refusal(request, desired) {
+            return Err(EditRefusal::Other(Refusal::Invalid("site", why)));
+        }
         if site.is_none() && !self.has_absent_member {
             return Ok(());
         }
@@ -162,6 +165,30 @@ impl Editor<'_> {
             stated.is_changed || !is_out_of_scope && !stated.is_only_outside(&self.reachable_sites)
         });
         Ok(())
+    }
+
+    /// Returns why a document without a service of the request's site is refused: it would prune that site, or the site's
+    /// name seems to be misspelt.
+    fn wrong_document_refusal(&self, request: &EditRequest, desired: &Desired) -> Option<String> {
+        let site = request.site.as_deref()?;
+        let has_service = desired.values().flatten().any(|service| service.has_only_site(site));
+        if request.force || has_service || !matches!(request.edit, Edit::Apply { .. }) {
+            return None;
+        }
+        let shown = shown(site);
+        if desired.values().any(Option::is_none) {
+            return Some(format!(
+                "the document has no service of site {shown}, so pruning would remove all of that site's applied \
+                 services; nothing was changed; use --force to remove them all"
+            ));
+        }
+        let of_services = self.applied.services.iter().chain(self.file).flat_map(|service| &service.sites);
+        let is_known =
+            of_services.chain(&self.reachable_sites).chain(&self.local_sites).any(|name| name == site);
+        if is_known {
+            return None;
+        }
+        Some(format!("no member or service has the site {shown}; nothing was changed: check its spelling"))
     }
 
     /// Returns the services that a document removes, although they seem to be another site's.

@@ -226,6 +226,7 @@ async fn export_is_accepted_by_the_validator_in_both_formats() {
     }
     assert!(!socket("GET /v1/services/-/export?source=file", &[], "").await.text.contains("web"));
     assert_eq!(socket("GET /v1/services/-/export?source=other", &[], "").await.status, 400);
+    assert_eq!(socket("GET /v1/services/-/export?site=misspelt", &[], "").await.status, 400);
 }
 
 #[tokio::test]

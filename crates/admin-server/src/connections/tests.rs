@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
 use super::*;
 use crate::credentials::tests::valid_files;
-use crate::listeners::{Stream, Tcp, Unix};
+use crate::listeners::{Pollers, Stream, Tcp, Unix};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -169,4 +169,18 @@ async fn unix_socket_identifies_the_user() {
     tokio::spawn(serve(Unix { listener: UnixListener::bind(&path).unwrap(), router }, TIMEOUT, stopped));
     let peer = get_root(UnixStream::connect(&path).await.unwrap()).await;
     assert!(peer.ends_with(" on the Unix socket"), "{peer}");
+}
+
+#[tokio::test]
+async fn poller_that_half_closes_gets_its_response() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut stream = connect(listener.local_addr().unwrap()).await;
+    send_get(&mut stream, "/").await;
+    stream.shutdown().await.unwrap();
+    let (_stop, stopped) = watch::channel(());
+    let router = Router::new().route("/", get(tokio::task::yield_now));
+    tokio::spawn(serve(Pollers { listener, router }, TIMEOUT, stopped));
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }

@@ -41,10 +41,10 @@ impl CatalogSource for Source {
             self.catalog.edit(request).await.ok_or_else(|| EditRefusal::Other(shutting_down()))??;
         if !result.value.dry_run && !result.value.changes.is_empty() {
             let status = self.member.shared.status.load();
-            let lost = status.lost.iter().map(|(id, ..)| {
-                format!("member {id} is down, and gets the change when it returns", id = named(id))
-            });
-            phalanx_config::first::<String>(lost).into_iter().for_each(|warning| result.value.warn(warning));
+            let lost = status.lost.iter().map(|(id, ..)| (*id, self.queries.sites.site_of(*id)));
+            for warning in absence_warnings(lost, &self.queries.sites.unreachable()) {
+                result.value.warn(warning);
+            }
         }
         let ClusterProblems { mut problems, .. } = self.queries.problems.of_cluster(Freshness::Recent).await;
         let changed: HashSet<&str> =
@@ -52,7 +52,8 @@ impl CatalogSource for Source {
         problems.retain(|problem| {
             let is_about_change =
                 problem.subject.service.as_deref().is_some_and(|name| changed.contains(name));
-            is_about_change || problem.severity == ProblemSeverity::Critical
+            let is_relevant = is_about_change || problem.severity == ProblemSeverity::Critical;
+            is_relevant && problem.unreachable_site.is_none()
         });
         result.value.problems = problems;
         Ok(result)
@@ -73,6 +74,18 @@ impl CatalogSource for Source {
     fn definition(&self, service: &str) -> Result<Tagged<ServiceDefinition>, Refusal> {
         self.catalog.definition(&self.member.shared.status.load().all_sites.configured, service)
     }
+}
+
+/// Describes who gets a change later. An unreachable site stands for its `lost` members.
+fn absence_warnings(lost: impl Iterator<Item = (MemberId, String)>, unreachable: &[String]) -> Vec<String> {
+    let warnings = lost.map(|(id, site)| {
+        if unreachable.contains(&site) {
+            format!("site {site} is unreachable, and gets the change when it returns")
+        } else {
+            format!("member {id} is down, and gets the change when it returns", id = named(&id))
+        }
+    });
+    phalanx_config::first(warnings.collect::<std::collections::BTreeSet<_>>().into_iter())
 }
 
 /// The rest of the daemon, as the catalog's driver sees it.
@@ -143,5 +156,19 @@ impl Daemon for CatalogDaemon {
         let AddressReport { conflicts, warnings, note } =
             self.addresses.check_at_all_sites(self.file(), services).await;
         AddressFindings { conflicts, warnings, note }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreachable_site_stands_for_its_lost_members() {
+        let lost = [(2, "a"), (3, "b"), (4, "b")].map(|(id, site)| (MemberId(id), site.to_owned()));
+        let warnings = absence_warnings(lost.into_iter(), &["b".to_owned()]);
+        assert_eq!(warnings.len(), 2);
+        assert!(warnings[0].starts_with("member "), "{warnings:?}");
+        assert!(warnings[1].starts_with("site b is unreachable"), "{warnings:?}");
     }
 }

@@ -85,3 +85,24 @@ fn edit_during_a_cut_restates_no_service_of_the_unreachable_sites() {
         assert_eq!(edited.affected_sites.map(String::from_iter).as_deref(), affected, "{words}");
     }
 }
+
+#[test]
+fn document_without_a_service_of_the_site_neither_prunes_it_nor_hides_a_misspelling() {
+    for (words, site, prune, force, expected) in [
+        ("shop/11/a", "b", true, false, Err("no service of site b")),
+        ("both/13/ab", "b", true, false, Err("no service of site b")),
+        ("shop/11/a", "b", true, true, Ok("shop both all")),
+        ("shop/11/a", "b", false, false, Ok("shop blog both all")),
+        ("blog/12/b", "bb", true, false, Err("no member or service has the site bb")),
+        ("blog/12/b", "bb", false, false, Err("no member or service has the site bb")),
+        ("news/15/c", "c", true, false, Ok("shop blog both all news")),
+    ] {
+        let edit = request(apply(&document(words), prune));
+        let result = member().try_request(&EditRequest { site: Some(site.to_owned()), force, ..edit });
+        match (result, expected) {
+            (Ok(edited), Ok(expected)) => assert_eq!(names(&edited), expected, "{words}"),
+            (Err(refusal), Err(part)) => assert!(format!("{refusal:?}").contains(part), "{refusal:?}"),
+            (result, _) => panic!("{words}: {:?}", result.map(|edited| names(&edited))),
+        }
+    }
+}

@@ -217,7 +217,8 @@ const fn likely_causes(method: Method, is_whole_service: bool) -> &'static str {
              filters source addresses; another host has addresses of the prefix; the members have no route to the clients"
         }
         (Method::Snat, false) => {
-            "it has no route to the source prefix, or its firewall does not admit the prefix; it does not listen"
+            "it has no route to the source prefix, or its firewall does not admit the prefix; it does not listen, or its \
+             accept queue is full"
         }
         (Method::Nat, true) => {
             "the backends' route to the clients bypasses the members, or the members have no route to the clients; the \

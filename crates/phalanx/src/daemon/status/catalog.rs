@@ -82,7 +82,7 @@ fn absence_warnings(lost: impl Iterator<Item = (MemberId, String)>, unreachable:
         if unreachable.contains(&site) {
             format!("site {site} is unreachable, and gets the change when it returns")
         } else {
-            format!("member {id} is down, and gets the change when it returns", id = named(&id))
+            format!("member {id} is down, and gets the change when it returns", id = named(id))
         }
     });
     phalanx_config::first(warnings.collect::<std::collections::BTreeSet<_>>().into_iter())

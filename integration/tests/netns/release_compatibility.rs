@@ -49,6 +49,7 @@ fn running_cluster_keeps_the_released_interface() {
     documents.push(("/v1/explain:400".to_owned(), get("/v1/explain")));
     documents.push(("/v1/services/{name}".to_owned(), get("/v1/services/web")));
     documents.push(("/v1/services/{name}:404".to_owned(), get("/v1/services/unknown")));
+    documents.push(("/healthz/services/{name}".to_owned(), get("/healthz/services/web")));
 
     assert_hosts(netns);
 

@@ -204,7 +204,9 @@ fn released<T: DeserializeOwned>(response: Value) -> T {
 
 impl AdminSource for Stub {
     async fn members(self: Arc<Self>) -> Members {
-        released(json!({"cluster": "", "local": 1, "view_digest": "", "warnings": [], "members": []}))
+        let members = json!({"cluster": "", "local": 1, "view_digest": "", "warnings": [], "members": []});
+        let sites = json!([{"name": "berlin", "members": 1, "loss_breaks": 0}]);
+        Members { sites: released(sites), ..released(members) }
     }
 
     async fn overview(self: Arc<Self>, _: Freshness) -> Overview {

@@ -46,7 +46,7 @@ pub struct SourceCounts {
     pub closed: u64,
     /// Those of them whose record was not reset then.
     pub lingering: u64,
-    /// Those of these whose record was not even closing.
+    /// Those of these whose record still counted as a connection.
     pub unnoticed: u64,
     /// Open connections whose clients were still waiting for an answer at the end of the run.
     pub hanging: u64,
@@ -146,17 +146,20 @@ impl World {
     /// Completes the counts at the end of a run.
     pub(super) fn count_sources(&self) -> SourceCounts {
         let is_long_ago = |at: Option<Duration>| at.is_some_and(|at| at + PROMPTLY < self.now);
-        let has_record = |flow: &Flow, has_state: fn(FlowState) -> bool| {
+        let has_record = |flow: &Flow, is_sought: fn(&phalanx_flow::Record) -> bool| {
             let mut records = self.nodes.iter().filter_map(|node| node.forwarder.as_ref()?.get(&flow.key));
-            records.any(|record| has_state(record.state))
+            records.any(|record| is_sought(&record))
         };
         let closed = || self.flows.iter().filter(|flow| is_long_ago(flow.closed_at));
         let hanging = self.flows.iter().filter(|flow| flow.is_live() && is_long_ago(flow.waiting_since));
         SourceCounts {
             closed: closed().count() as u64,
-            lingering: closed().filter(|flow| has_record(flow, |state| state != FlowState::Reset)).count()
-                as u64,
-            unnoticed: closed().filter(|flow| has_record(flow, FlowState::is_live)).count() as u64,
+            lingering: closed()
+                .filter(|flow| has_record(flow, |record| record.state != FlowState::Reset))
+                .count() as u64,
+            unnoticed: closed()
+                .filter(|flow| has_record(flow, |record| record.state.is_live() && !record.is_dormant()))
+                .count() as u64,
             hanging: hanging.count() as u64,
             ..self.source_counts
         }

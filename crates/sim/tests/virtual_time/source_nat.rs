@@ -52,7 +52,7 @@ fn daemon_that_returns_does_not_retry_an_old_syn() {
 fn closed_and_reset_connections_free_their_sources() {
     let counts = run("servers-reset", None, CHECKPOINT).sources;
     assert!(counts.closed > 300 && counts.unnoticed == 0, "{counts:?}");
-    // A record stays closing for `linger` if the client's last ACK has passed only the backup.
+    // The other holder can keep a dormant copy of a record that its owner has ended.
     assert!(counts.lingering < counts.closed / 100, "{counts:?}");
     let counts = run("servers-reset", Some(Fault::OlderMember), CHECKPOINT).sources;
     assert!(counts.lingering > counts.closed / 2, "{counts:?}");

@@ -146,7 +146,7 @@ impl World {
     /// Completes the counts at the end of a run.
     pub(super) fn count_sources(&self) -> SourceCounts {
         let is_long_ago = |at: Option<Duration>| at.is_some_and(|at| at + PROMPTLY < self.now);
-        let has_record = |flow: &Flow, is_sought: fn(&phalanx_flow::Record) -> bool| {
+        let has_record = |flow: &Flow, is_sought: fn(&Record) -> bool| {
             let mut records = self.nodes.iter().filter_map(|node| node.forwarder.as_ref()?.get(&flow.key));
             records.any(|record| is_sought(&record))
         };

@@ -107,8 +107,12 @@ const RESTART: Duration = Duration::from_millis(500);
 const FORGED: &str = "forged";
 
 /// The trials of the rules by which source NAT follows its servers.
-pub const SOURCE_NAT_TRIALS: [Trial; 17] = [
-    Trial { name: "backend-ignores", changes: |_| vec![(0, BackendIgnores(1, Duration::from_secs(65)))] },
+pub const SOURCE_NAT_TRIALS: [Trial; 18] = [
+    Trial { name: "backend-ignores", changes: |_| vec![(0, BackendIgnores(1, Duration::from_secs(3_600)))] },
+    Trial {
+        name: "leave,backend-ignores",
+        changes: |draw| vec![(0, Leave(draw.first)), (6_000, BackendIgnores(1, Duration::from_secs(20)))],
+    },
     // The members probe the listeners' servers 65 s after the crash.
     Trial {
         name: "listeners,reboot",

@@ -88,6 +88,8 @@ pub(super) struct Activity {
     pub(super) have_all_switched: bool,
     /// Records may be missing because of a recent membership change.
     pub(super) is_changing: bool,
+    /// The members may disagree about a flow's holders, because a handover has not [settled](super::settled_handover).
+    pub(super) is_unsettled: bool,
     /// The process was paused, and has not yet marked its records as stale.
     pub(super) was_paused: bool,
     /// When a flow last changed.
@@ -202,6 +204,7 @@ impl Control {
                 is_transferring: self.transferring,
                 have_all_switched: self.all_switched(),
                 is_changing: self.handover.in_handover() || self.handover.in_stale_period() || self.leaving(),
+                is_unsettled: self.handover.in_handover() && !self.planner.is_settled() || self.leaving(),
                 was_paused: self.last_run.is_some_and(|at| now >= at + STALE_AFTER),
                 last_flow_change: self.last_activity,
             },
@@ -255,7 +258,9 @@ impl Control {
                 self.connection_log.handle_end_by_server(&self.planner, &*self.forwarder, &current);
                 let flags = current.flags.with(FlowFlags::LOCAL | FlowFlags::DORMANT, false);
                 let update = current.update.wrapping_add(1);
-                self.update_records(now, vec![Record { state: FlowState::Reset, update, flags, ..current }]);
+                // With its old idle time, the record could expire here before the other holders have it.
+                let ended = Record { state: FlowState::Reset, update, flags, idle_ms: 0, ..current };
+                self.update_records(now, vec![ended]);
             }
             Action::MoveSyn { moved, sequence } => {
                 self.with_flows(now).1.upsert(&[moved]);

@@ -40,14 +40,14 @@ const PROMPTLY: Duration = Duration::from_secs(4);
 pub struct SourceCounts {
     /// Clients that saw a refusal, unless the previous connection of their tuple had ended unseen.
     pub refused: u64,
-    /// Connections that opened only after their client had retransmitted its SYN, unless the servers occupied all their sources.
+    /// Connections that opened only after their client had retransmitted its SYN, although a source was free.
     pub late: u64,
+    /// Connections that opened as late because the server had a socket for each of their sources.
+    pub crowded: u64,
     /// Connections that their server had closed well before the end of the run.
     pub closed: u64,
     /// Those of them whose record was not reset then.
     pub lingering: u64,
-    /// Those of these whose record still counted as a connection.
-    pub unnoticed: u64,
     /// Open connections whose clients were still waiting for an answer at the end of the run.
     pub hanging: u64,
     /// Connections that broke outside a partition or a pause: \[avoidably, unavoidably\].
@@ -146,20 +146,15 @@ impl World {
     /// Completes the counts at the end of a run.
     pub(super) fn count_sources(&self) -> SourceCounts {
         let is_long_ago = |at: Option<Duration>| at.is_some_and(|at| at + PROMPTLY < self.now);
-        let has_record = |flow: &Flow, is_sought: fn(&Record) -> bool| {
+        let lingers = |flow: &&Flow| {
             let mut records = self.nodes.iter().filter_map(|node| node.forwarder.as_ref()?.get(&flow.key));
-            records.any(|record| is_sought(&record))
+            records.any(|record| record.state != FlowState::Reset)
         };
         let closed = || self.flows.iter().filter(|flow| is_long_ago(flow.closed_at));
         let hanging = self.flows.iter().filter(|flow| flow.is_live() && is_long_ago(flow.waiting_since));
         SourceCounts {
             closed: closed().count() as u64,
-            lingering: closed()
-                .filter(|flow| has_record(flow, |record| record.state != FlowState::Reset))
-                .count() as u64,
-            unnoticed: closed()
-                .filter(|flow| has_record(flow, |record| record.state.is_live() && !record.is_dormant()))
-                .count() as u64,
+            lingering: closed().filter(lingers).count() as u64,
             hanging: hanging.count() as u64,
             ..self.source_counts
         }

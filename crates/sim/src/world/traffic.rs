@@ -727,7 +727,10 @@ impl World {
                 if entry.phase != Phase::Opening {
                     return;
                 }
-                self.source_counts.late += u64::from(entry.tries > 0 && entry.occupied < MAX_POOL_SIZE);
+                let counts = &mut self.source_counts;
+                let count =
+                    if entry.occupied < MAX_POOL_SIZE { &mut counts.late } else { &mut counts.crowded };
+                *count += u64::from(entry.tries > 0);
                 entry.phase = Phase::Open;
                 (entry.backend, entry.source) = (Some(backend), source);
                 entry.unanswered = None;

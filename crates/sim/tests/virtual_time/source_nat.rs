@@ -27,14 +27,14 @@ fn no_client_sees_a_refusal_or_waits_and_the_copy_only_saves_time() {
     let outcome = |fault| {
         let report = run("backends-refuse", fault, None);
         assert_eq!((report.broken_at.len(), report.foreign_segments), (0, 0));
-        (report.sources.refused, report.sources.late)
+        report.sources
     };
-    let (refused, late) = outcome(None);
+    let counts = outcome(None);
     // The trial has so few rows that a SYN occasionally finds all sources of its row occupied.
-    assert!(refused == 0 && late <= 2, "{refused} refused, {late} late");
-    let (refused, late) = outcome(Some(Fault::SynCopyLost));
-    assert!(refused == 0 && late > 20, "{refused} refused, {late} late");
-    assert!(outcome(Some(Fault::OlderMember)).0 > 0);
+    assert!(counts.refused == 0 && counts.late == 0 && counts.crowded <= 3, "{counts:?}");
+    let counts = outcome(Some(Fault::SynCopyLost));
+    assert!(counts.refused == 0 && counts.late > 20, "{counts:?}");
+    assert!(outcome(Some(Fault::OlderMember)).refused > 0);
     for name in ["backend-refuses+crash", "backend-refuses+leave"] {
         assert_eq!(broken(name, None), 0, "{name}");
     }
@@ -51,9 +51,7 @@ fn daemon_that_returns_does_not_retry_an_old_syn() {
 #[test]
 fn closed_and_reset_connections_free_their_sources() {
     let counts = run("servers-reset", None, CHECKPOINT).sources;
-    assert!(counts.closed > 300 && counts.unnoticed == 0, "{counts:?}");
-    // The other holder can keep a dormant copy of a record that its owner has ended.
-    assert!(counts.lingering < counts.closed / 100, "{counts:?}");
+    assert!(counts.closed > 300 && counts.lingering == 0, "{counts:?}");
     let counts = run("servers-reset", Some(Fault::OlderMember), CHECKPOINT).sources;
     assert!(counts.lingering > counts.closed / 2, "{counts:?}");
 }
@@ -133,8 +131,10 @@ fn servers_with_firewalls_pass_all_checkers() {
 
 #[test]
 fn clients_of_a_silent_server_are_served_by_another() {
-    let report = run("backend-ignores", None, None);
-    assert_eq!((report.broken_at.len(), report.sources.refused), (0, 0));
-    assert!(report.sources.late > 10, "{:?}", report.sources);
-    assert!(run("backend-ignores", Some(Fault::SilenceUnnoticed), None).sources.late <= 2);
+    for name in ["backend-ignores", "leave,backend-ignores"] {
+        let report = run(name, None, None);
+        assert_eq!((report.broken_at.len(), report.sources.refused), (0, 0), "{name}");
+        assert!(report.sources.late > 10, "{name}: {:?}", report.sources);
+    }
+    assert_eq!(run("backend-ignores", Some(Fault::SilenceUnnoticed), None).sources.late, 0);
 }

@@ -155,7 +155,7 @@ impl SynRetries {
     /// the answer on.
     fn handle_silence(&mut self, context: &mut Context<'_>, syn: &FlowEvent) {
         let record = &syn.record;
-        let is_sole_owner = !context.activity.is_changing
+        let is_sole_owner = !context.activity.is_unsettled
             && !context.view.members.iter().any(is_suspected)
             && owner(&*context.planner.rows.current(), record) == Some(context.settings.local);
         let Some(service) = context.planner.service_of(&record.key).map(|service| service.key()) else {

@@ -116,7 +116,7 @@ impl HealthDriver {
             sender,
             changes,
             address,
-            local_errors: Arc::new(LocalErrorReporter::new(problems)),
+            local_errors: Arc::new(LocalErrorReporter::new(&problems)),
             ports: Arc::default(),
             schedule: Arc::new(Schedule::new(tokio::time::Instant::now())),
             scripts: Scripts::default(),

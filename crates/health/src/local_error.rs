@@ -4,25 +4,24 @@ use std::io;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use phalanx_status::{Code, Problems, Reporter, Severity, Subject, condition};
+use phalanx_status::{Code, Impediment, Impediments, Problems, Reporter, Severity, condition};
 
 /// Reports local errors as one problem for each cause, however many checks it affects.
 #[derive(Debug, Default)]
 pub(super) struct LocalErrorReporter {
     reporter: Reporter,
-    problems: Problems,
+    impediments: Impediments,
 }
 
 impl LocalErrorReporter {
-    pub(super) fn new(problems: Problems) -> Self {
-        Self { reporter: problems.reporter(), problems }
+    pub(super) fn new(problems: &Problems) -> Self {
+        Self { reporter: problems.reporter(), impediments: problems.impediments().clone() }
     }
 
     /// Returns true if this host has no route to `backend`, and the member is out of service for that. A member that still
     /// serves must find such a backend unhealthy, so that it uses the others.
     pub(super) fn lacks_route_while_demoted(&self, backend: IpAddr) -> bool {
-        self.problems.has(Code::BackendsUnreachable, &Subject::default())
-            && phalanx_netlink::lacks_route(None, backend)
+        self.impediments.has(Impediment::Backends) && phalanx_netlink::lacks_route(None, backend)
     }
 
     /// Records that a local error prevented a check, which runs again within `period`. A success does not end the
@@ -72,7 +71,7 @@ mod tests {
         let problems = Problems::default();
         let start = Instant::now();
         let period = Duration::from_secs(60);
-        LocalErrorReporter::new(problems.clone()).record_error(start, "no ports", period);
+        LocalErrorReporter::new(&problems).record_error(start, "no ports", period);
         problems.handle_timeout(start + period);
         assert!(problems.of(Severity::Warning)[0].ends_with("state: no ports"));
         problems.handle_timeout(start + period * 2);
@@ -82,7 +81,7 @@ mod tests {
     #[test]
     fn two_scripts_that_cannot_run_are_two_problems_and_each_is_recorded_once() {
         let problems = Problems::default();
-        let reporter = LocalErrorReporter::new(problems.clone());
+        let reporter = LocalErrorReporter::new(&problems);
         let start = Instant::now();
         let period = Duration::from_secs(2);
         for round in 0..10 {

@@ -264,7 +264,7 @@ mod tests {
         let (scripts, problems) = (Scripts::default(), Problems::default());
         let taken = scripts.slots.acquire_many(MAX_RUNNING as u32).await.unwrap();
         let (command, key) = (["/bin/true".to_owned()], key(Duration::from_secs(2)));
-        let reporter = LocalErrorReporter::new(problems.clone());
+        let reporter = LocalErrorReporter::new(&problems);
         let release = async {
             until(|| !problems.of(Severity::Warning).is_empty()).await;
             drop(taken);

@@ -15,7 +15,7 @@ use phalanx_config::Config;
 use phalanx_forwarder::{FaultCause, Forwarder, InterfaceFault, SlowInterface};
 use phalanx_netlink::{Lookup, Monitor, Netlink, RouteKind, Waker};
 
-use phalanx_status::{Code, Condition, Problems, Severity, Subject, condition};
+use phalanx_status::{Code, Condition, Impediment, Problems, Severity, Subject, condition};
 
 /// The polling interval when no event arrives. Offload settings change without a notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -46,7 +46,7 @@ impl InterfaceDriver {
         let mut monitor = Monitor::open_for_links().context("cannot subscribe to interface events")?;
         let mut netlink = Netlink::open().context("cannot open a netlink socket for interfaces")?;
         let waker = monitor.waker();
-        let reporter = problems.reporter();
+        let reporter = problems.impeding_reporter(Impediment::Host);
         let own =
             interface_with(&mut netlink, address).filter(|name| config.forwarder.interfaces.contains(name));
         let is_node = config.node_name().is_some();

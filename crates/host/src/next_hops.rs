@@ -35,7 +35,7 @@ pub use self::own_servers::OwnServers;
 use self::resolver::Resolver;
 use crate::path_mtu::cache::PathMtus;
 use crate::shared_vips::SharedVips;
-use phalanx_status::{Code, Problems, Reporter, lock};
+use phalanx_status::{Code, Impediment, Problems, Reporter, lock};
 
 /// The interval at which neighbours are checked for due probes.
 const TICK: Duration = Duration::from_secs(1);
@@ -129,7 +129,7 @@ impl NextHopDriver {
             path_mtus,
             forwarder,
             problems: problems.clone(),
-            reporter: problems.reporter(),
+            reporter: problems.impeding_reporter(Impediment::Backends),
             wanted: Arc::clone(&wanted),
             resolved: Arc::clone(&resolved),
             published: Arc::clone(&published),

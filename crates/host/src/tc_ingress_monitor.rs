@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_forwarder::Forwarder;
 
-use phalanx_status::{Code, Condition, Problems, Severity, condition};
+use phalanx_status::{Code, Condition, Impediment, Problems, Severity, condition};
 
 /// The check interval. Other agents reinstall their filters when they start, or every few minutes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -17,7 +17,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// well be harmless.
 pub fn watch(forwarder: &Arc<dyn Forwarder>, is_node: bool, problems: &Problems) {
     let severity = if is_node { Severity::NotReady } else { Severity::Warning };
-    let reporter = problems.reporter();
+    let reporter = problems.impeding_reporter(Impediment::Host);
     let forwarder = Arc::downgrade(forwarder);
     tokio::spawn(async move {
         while let Ok(Some(others)) = tokio::task::spawn_blocking({

@@ -11,6 +11,7 @@ use std::{
 
 use phalanx_flow::MemberId;
 
+use crate::MemberState;
 use crate::incompatible_peers::IncompatiblePeer;
 
 /// How long a sign counts. Each recurs at least twice per second, so this tolerates losses, and is also how long a member
@@ -102,6 +103,17 @@ impl ClusterSigns {
     pub(crate) fn record(&mut self, now: Instant, sign: Sign) {
         let lifetime = if matches!(sign, Sign::Greeting(_)) { GREETING_LIFETIME } else { LIFETIME };
         self.signs.insert(sign.source(), (sign, now + lifetime));
+    }
+
+    /// Records a greeting of an active member. That of a joining one ends the sign of its previous process.
+    pub(crate) fn record_greeting(&mut self, now: Instant, from: SocketAddr, state: MemberState) {
+        let sign = Sign::Greeting(from);
+        let source = (sign.source().0, Some(from));
+        match state {
+            MemberState::Active => _ = self.signs.insert(source, (sign, now + GREETING_LIFETIME)),
+            MemberState::Joining => _ = self.signs.remove(&source),
+            MemberState::Leaving => {}
+        }
     }
 
     /// Records that a seed waits for this member, so that its gossip is no sign.

@@ -17,7 +17,7 @@ use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_membership::{CatalogSummary, ClusterView};
-use phalanx_status::{Code, Condition, Problems, Reporter, Severity, condition, named};
+use phalanx_status::{Code, Condition, Impediment, Problems, Reporter, Severity, condition, named};
 use siphasher::sip::SipHasher13;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -151,8 +151,8 @@ impl CatalogDriver {
             store: Writer::start(store),
             snapshots: 0,
             is_renamed: is_renamed == Some(true),
-            install_reporter: problems.reporter(),
-            origin_reporter: problems.reporter(),
+            install_reporter: problems.impeding_reporter(Impediment::Host),
+            origin_reporter: problems.impeding_reporter(Impediment::Host),
             problems,
             applied,
             progress,

@@ -10,6 +10,7 @@ pub mod failover;
 pub mod handshakes;
 pub mod history;
 pub mod host_events;
+mod impediments;
 mod lease;
 mod member_reports;
 pub mod names;
@@ -31,6 +32,7 @@ pub use connection_list::{
     Grouping, Lister, RowTable, Scanner, Selection, Share, Tally, connection_state, top_clients,
 };
 pub use history::History;
+pub use impediments::{Impediment, Impediments};
 pub use lease::Lease;
 pub use member_reports::{Absence, Holders, OtherSites, Reports};
 pub use names::named;

@@ -2,11 +2,11 @@
 //!
 //! ```text
 //!   detector ── all that is wrong now ─► Reporter ─┐              ┌─► log, events
-//!   detector ── all that is wrong now ─► Reporter ─┴─► Problems ──┴─► list, metric, readiness
+//!   detector ── all that is wrong now ─► Reporter ─┴─► Problems ──┴─► list, metric
 //! ```
 //! Each detector has a [`Reporter`] of its own. A [`Condition`] becomes a problem once it has lasted for its code's
 //! `raise_after`, and ends once it has been absent for `clear_after`. No detector can end another's problem.
-//! A [`Pause`] holds back the conditions that it explains.
+//! A [`Pause`] holds back the conditions that it explains. No decision reads the result: see [`Impediments`].
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -18,6 +18,7 @@ use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
 
 use crate::history::{History, event};
+use crate::impediments::{Impediment, Impediments, Observed};
 use crate::lock;
 
 mod condition;
@@ -38,6 +39,7 @@ pub struct Problems {
     detectors: Arc<ArcSwap<Vec<Arc<Detector>>>>,
     pauses: Pauses,
     history: History,
+    impediments: Impediments,
 }
 
 /// One detector's handle. It cannot be cloned, because each report replaces the previous one.
@@ -45,6 +47,7 @@ pub struct Problems {
 pub struct Reporter {
     detector: Arc<Detector>,
     history: History,
+    impediment: Option<Arc<Observed>>,
 }
 
 /// The latest pause of each member that has had one.
@@ -74,7 +77,17 @@ impl Problems {
     pub fn reporter(&self) -> Reporter {
         let detector = Arc::new(Detector { pauses: Arc::clone(&self.pauses), ..Detector::default() });
         self.detectors.rcu(|all| all.iter().chain([&detector]).cloned().collect::<Vec<_>>());
-        Reporter { detector, history: self.history.clone() }
+        Reporter { detector, history: self.history.clone(), impediment: None }
+    }
+
+    /// Creates the handle for a detector whose conditions of [`Severity::NotReady`] are also an impediment, without any delay.
+    pub fn impeding_reporter(&self, kind: Impediment) -> Reporter {
+        Reporter { impediment: Some(self.impediments.add_detector(kind)), ..self.reporter() }
+    }
+
+    /// What the [impeding](Self::impeding_reporter) detectors observe.
+    pub const fn impediments(&self) -> &Impediments {
+        &self.impediments
     }
 
     /// Applies the delays of the detectors that report only on a change. Call it about once per second.
@@ -128,21 +141,12 @@ impl Problems {
 
     /// Returns true if there is a problem with this code and subject.
     pub fn has(&self, code: Code, subject: &Subject) -> bool {
-        self.any(|condition| condition.code == code && condition.subject == *subject)
+        self.subjects(code).contains(subject)
     }
 
     /// Returns the subjects of the problems with this code.
     pub fn subjects(&self, code: Code) -> Vec<Subject> {
         self.select(|one| (one.condition.code == code).then(|| one.condition.subject.clone()))
-    }
-
-    /// Returns true if a problem with another code than `codes` makes the member not ready.
-    pub fn is_unready_except(&self, codes: &[Code]) -> bool {
-        self.any(|condition| condition.severity == Severity::NotReady && !codes.contains(&condition.code))
-    }
-
-    fn any(&self, matches: impl Fn(&Condition) -> bool) -> bool {
-        !self.select(|one| matches(&one.condition).then_some(())).is_empty()
     }
 
     fn select<T>(&self, convert: impl Fn(&Tracked) -> Option<T>) -> Vec<T> {
@@ -163,6 +167,10 @@ impl Reporter {
         let mut tracked = lock(&self.detector.tracked);
         if conditions.is_empty() && tracked.is_empty() {
             return;
+        }
+        if let Some(observed) = &self.impediment {
+            let impeding = conditions.iter().filter(|one| one.severity == Severity::NotReady);
+            observed.reasons.store(Arc::new(impeding.map(|one| one.detail.clone()).collect()));
         }
         follow(now, &mut tracked, conditions);
         self.detector.advance(now, &mut tracked, &self.history);

@@ -11,6 +11,7 @@ use phalanx_flow::MemberId;
 use phalanx_forwarder::Forwarder;
 use phalanx_membership::{MemberState, View};
 
+use crate::impediments::Impediment;
 use crate::lease::Lease;
 use crate::named;
 use crate::problems::{Problems, Severity};
@@ -98,7 +99,9 @@ impl Readiness {
     pub fn can_hand_off(&self) -> bool {
         self.state(&self.report.load()) == Some(MemberState::Active)
             && self.faults().is_empty()
-            && !self.problems.is_unready_except(&[Code::BackendsUnreachable, Code::ClientsUnreachable])
+            && ![Impediment::Host, Impediment::HandOffs]
+                .into_iter()
+                .any(|kind| self.problems.impediments().has(kind))
     }
 
     /// Returns false while the forwarder has stalled.
@@ -151,7 +154,12 @@ impl Readiness {
             reasons.push(format!("this member is {state}, not active{awaited}"));
         }
         reasons.extend(self.faults().into_iter().map(|(_, reason)| reason));
-        reasons.extend(self.problems.of(Severity::NotReady));
+        // The problems only explain why a member is not active.
+        reasons.extend(if active {
+            self.problems.impediments().reasons()
+        } else {
+            self.problems.of(Severity::NotReady)
+        });
         reasons
     }
 }

@@ -114,7 +114,7 @@ impl Running {
             subscribers: Arc::clone(&subscribers),
             scripts: Scripts::default(),
             changes: sender,
-            local_errors: Arc::new(LocalErrorReporter::new(problems.clone())),
+            local_errors: Arc::new(LocalErrorReporter::new(&problems)),
             send_error: LastSendError::default(),
         };
         tokio::spawn(task.run(Duration::ZERO));

@@ -77,7 +77,7 @@ impl Membership {
     pub(super) fn handle_hello(&mut self, now: Instant, from: SocketAddr, hello: &Greeting) {
         let peer = hello.identity;
         self.note_tolerance(hello);
-        self.note_greeting(now, from, hello);
+        self.joining.signs.record_greeting(now, from, hello.state);
         if let Some(field) = self.difference(hello) {
             if self.is_member(peer.id) {
                 self.warn_shared(peer.id, field);
@@ -124,7 +124,7 @@ impl Membership {
         }
         self.incompatible_peers.record_valid(from);
         self.reconcile_identity(now, welcome.you);
-        self.note_greeting(now, from, welcome);
+        self.joining.signs.record_greeting(now, from, welcome.state);
         let known = self.swim.0.iter_members().any(|member| *member.id() == welcome.identity);
         if !known {
             self.drive(now, |swim, io| swim.announce(welcome.identity, io));
@@ -271,13 +271,6 @@ impl Membership {
             timing: self.timing_digest,
             you,
             admits_other_services: self.admits_other_services(),
-        }
-    }
-
-    /// An active member's greeting shows that the cluster runs, even if no other datagram passes.
-    fn note_greeting(&mut self, now: Instant, from: SocketAddr, greeting: &Greeting) {
-        if greeting.state == MemberState::Active {
-            self.joining.signs.record(now, Sign::Greeting(from));
         }
     }
 

@@ -24,6 +24,7 @@ use phalanx_config::System;
 use phalanx_control::leave_sequence::LeaveStep;
 use phalanx_control::nat_reply_exchange::NatReplyExchange;
 use phalanx_control::{Control, Event as ControlEvent};
+use phalanx_fitness::Reports;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Forwarder;
 use phalanx_host::pool_blackhole::PoolBlackhole;
@@ -35,6 +36,7 @@ use tokio::sync::mpsc;
 use super::alarm::Alarm;
 use super::membership::{Command, MembershipDriver, MembershipEvent};
 use super::peer_rpc;
+use super::policy::lost_members::Forgotten;
 use super::policy::superseded_views::is_superseded;
 use super::policy::{self, ejection};
 use super::reconcile::{Counts, Reconciler};
@@ -48,16 +50,20 @@ pub(super) mod backends;
 mod driver;
 pub(super) mod events;
 mod explain;
+mod forgetting;
 pub(super) mod inboxes;
 pub(super) mod leave;
 pub(super) mod links;
 pub(super) mod member_servers;
+mod nat_replies;
 pub(super) mod overrides;
 mod peer_results;
 pub(super) mod reachability;
+mod rebalance;
 mod reload;
 pub(super) mod report;
 mod resets;
+pub(super) mod roster;
 pub(super) mod withdrawal;
 
 use advertising::Advertising;
@@ -71,6 +77,7 @@ use member_servers::MemberServers;
 use overrides::OverrideDriver;
 use reachability::Reachability;
 use report::Monitors;
+use roster::Roster;
 
 /// The refresh intervals of the admin API's status and of the gossiped metadata.
 const STATUS_EVERY: Duration = Duration::from_millis(250);
@@ -130,6 +137,7 @@ pub(super) struct ControlDriver {
     pub(super) advertising: Advertising,
     pub(super) nat_replies: NatReplyExchange,
     pub(super) leave: Leave,
+    pub(super) roster: Roster,
     pub(super) log: EventLog,
     pub(super) connection_log: ConnectionWriter,
     pub(super) monitors: Monitors,
@@ -215,7 +223,7 @@ impl ControlDriver {
 
     /// Installs this process's first selection of backends, before the first view can make the member active.
     fn start(&mut self, now: Instant) {
-        self.set_remote_seeds(self.state.file());
+        self.membership.set_remote_seeds(self.state.file());
         self.overrides.name_services(&self.state.effective().of_all_sites().services);
         self.overrides.list_backends(&self.state.effective().of_all_sites().services);
         self.connection_log.set_services(&self.state.effective().services);
@@ -260,7 +268,7 @@ impl ControlDriver {
             self.advertising.hooks.finish().await;
         }
         if let Ended::Left { keeps_maps, .. } = ended {
-            let name = self.log.name_of(self.state.file().member.id);
+            let name = self.roster.name_of(self.state.file().member.id);
             self.leave.notify_waiters(&name, has_successor, broken, keeps_maps);
         }
         ended
@@ -288,7 +296,7 @@ impl ControlDriver {
     fn handle_membership(&mut self, event: MembershipEvent) -> Option<Ended> {
         match event {
             MembershipEvent::View(view, heard) => {
-                if !self.log.lacks_route_to_peers() {
+                if !self.roster.lacks_route_to_peers() {
                     let rows = self.core.planner().rows.current();
                     self.queries.incidents.watch_members((self.core.view(), &view), &rows, &heard);
                 }
@@ -296,7 +304,7 @@ impl ControlDriver {
             }
             MembershipEvent::Directory(event) => self.handle_directory(event),
             MembershipEvent::PushPull(with, state) => {
-                self.ask(vec![with], peer_rpc::PushPull(state), Finished::PushPull)
+                self.links.ask(vec![with], peer_rpc::PushPull(state), Finished::PushPull)
             }
             MembershipEvent::Counters(counters, echoes_lost) => {
                 self.log.counters.membership = counters;
@@ -311,11 +319,16 @@ impl ControlDriver {
                 if matches!(event, MemberEvent::ProbesUnanswered) {
                     self.core.handle_isolation(Instant::now());
                 }
-                self.log.handle_member_event(event, &self.cluster);
+                self.handle_member_event(event);
                 self.read_lost_members();
             }
         }
         None
+    }
+
+    fn handle_member_event(&mut self, event: MemberEvent) {
+        let was_lost = self.roster.handle_event(Instant::now(), &event, &self.cluster);
+        self.log.handle_member_event(event, was_lost, &self.roster);
     }
 
     fn handle_view(&mut self, view: Arc<View>) {
@@ -333,13 +346,31 @@ impl ControlDriver {
             self.state.inputs.health.advance();
         }
         self.backends.handle_timeout(now);
-        self.query_peers(now);
+        self.backends.query_peers(
+            now,
+            &self.links,
+            &self.cluster,
+            self.core.view(),
+            self.overrides.current(),
+        );
         self.watch_provisional_drains(now);
         self.read_lost_members();
-        self.update_reachability(now);
+        let waiting = self.queries.handshakes.take_waiting_clients();
+        self.observe(|reachability, observer| reachability.test_paths(now, observer, waiting));
+        self.judge_fitness(now, &Reports::default());
         self.advertising.watch_traffic(now, self.state.file(), &*self.forwarder);
         self.advertising.return_after_drain(now, self.state.desired(), &self.state.inputs.view);
-        self.find_dead_machines();
+        let (local, services) = (self.state.file().member.id, &self.state.effective().services);
+        let advertisements = self.shared.advertiser.current();
+        if self.backends.resets.find_dead_machines(
+            local,
+            self.core.view(),
+            services,
+            &self.next_hops,
+            &advertisements,
+        ) {
+            self.state.inputs.health.advance();
+        }
     }
 
     /// Counts the flows, looks for problems, and ends what has expired.
@@ -347,8 +378,9 @@ impl ControlDriver {
         let counters = self.forwarder.counters();
         let unprotected = self.core.replicator().unprotected() as u64;
         self.state.inputs.own.counts = Counts { at: Some(now), flows: counters.flows, unprotected };
-        for id in self.log.forget_lost(now, &self.cluster) {
-            self.handle_forgotten(id);
+        self.log.report_lost(now, &self.roster);
+        for (id, reason) in self.roster.poll_forgotten(now, &self.cluster) {
+            self.handle_forgotten(id, Some(reason));
         }
         self.store_checkpoint();
         if !self.leave.sequence.is_requested()
@@ -384,34 +416,36 @@ impl ControlDriver {
         }
         for peer in self.overrides.exchange.poll_peers() {
             let request = peer_rpc::Overrides::from(self.overrides.current().to_wire(now));
-            self.ask(vec![peer], request, Finished::Overrides);
+            self.links.ask(vec![peer], request, Finished::Overrides);
         }
     }
 
     /// Forgets a member on an operator's request. Returns true if it was lost.
     fn forget(&mut self, id: MemberId) -> bool {
-        let was_lost = self.log.forget(Instant::now(), id);
+        let was_lost = self.roster.is_lost(id) && self.roster.forget(id);
         if was_lost {
-            self.handle_forgotten(id);
+            self.handle_forgotten(id, None);
             // The status must show this before the client gets its reply.
             self.publish_status(Instant::now());
         }
         was_lost
     }
 
-    fn handle_forgotten(&mut self, id: MemberId) {
+    fn handle_forgotten(&mut self, id: MemberId, reason: Option<Forgotten>) {
+        self.log.handle_forgotten(id, reason, &self.roster);
+        phalanx_status::names::forget(id);
         self.servers.forget(id);
         self.read_lost_members();
         self.state.inputs.ticks.advance();
     }
 
     fn read_lost_members(&mut self) {
-        let lost = self.log.lost_addresses();
+        let lost = self.roster.lost_addresses();
         if lost != self.state.inputs.lost {
             self.next_hops.set_lost_members(lost.clone());
             self.state.inputs.lost = lost;
         }
-        let lost_sites = self.log.lost_sites(&self.cluster);
+        let lost_sites = self.roster.lost_sites(&self.cluster);
         if lost_sites != self.state.inputs.lost_sites {
             self.state.inputs.lost_sites = lost_sites;
             self.state.inputs.health.advance();
@@ -424,7 +458,7 @@ impl ControlDriver {
     fn drain(&mut self, now: Instant) {
         self.links.flush(now, &mut self.core);
         while let Some(event) = self.core.poll_event() {
-            self.log.handle_core_event(&event, self.core.view());
+            self.log.handle_core_event(&event, self.core.view(), &self.roster);
             match event {
                 ControlEvent::Installed(mut destinations) => {
                     policy::placements::excuse_foreign_backends(
@@ -463,8 +497,8 @@ impl ControlDriver {
         self.log.counters.is_behind = self.monitors.check_load(now, &self.core, &self.links);
         let status = Status {
             counters: self.log.counters.clone(),
-            lost: self.log.lost().collect(),
-            remote_sites: self.log.remote_sites().clone(),
+            lost: self.roster.lost().collect(),
+            remote_sites: self.roster.remote_sites().clone(),
             cluster: Arc::clone(&self.cluster),
             overrides: Arc::clone(self.overrides.current()),
             health: Arc::clone(self.backends.health()),

@@ -17,7 +17,7 @@ use phalanx_admin::{ClusterProblem, ProblemSeverity};
 use phalanx_config::{Config, ServiceSpec, first};
 use phalanx_kubernetes::{ConfigMapKey, Controller, Desired, Observations, Problem, Reserved};
 use phalanx_services::{Configured, KubernetesServices, StateDirectory};
-use phalanx_status::{Code, Condition, Reporter, Severity, condition};
+use phalanx_status::{Code, Condition, Impediment, Reporter, Severity, condition};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::fitness::Comparison;
@@ -76,7 +76,7 @@ impl Kubernetes {
         let controller =
             Controller::spawn(settings, identity, Reserved::new(&others, known_hosts(file)), followed)?;
         let mut services = directory.as_ref().and_then(|directory| directory.kubernetes_services());
-        let reporter = Arc::new(stored.problems.reporter());
+        let reporter = Arc::new(stored.problems.impeding_reporter(Impediment::Host));
         if services.is_none() && others.is_empty() {
             tracing::info!("waiting for the Kubernetes Services");
             let mut desired = controller.desired();

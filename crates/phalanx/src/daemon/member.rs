@@ -34,6 +34,7 @@ use super::control::member_servers::MemberServers;
 use super::control::overrides::OverrideDriver;
 use super::control::reachability::Reachability;
 use super::control::report::Monitors;
+use super::control::roster::Roster;
 use super::control::withdrawal::Withdrawal;
 use super::control::{ControlDriver, Ended, inboxes};
 use super::core_settings;
@@ -195,10 +196,12 @@ impl Member {
             "phalanx started"
         );
         let exchange = OverrideExchange::new(Instant::now(), overrides);
-        let reachability = Reachability::new(problems.clone())?;
+        let reachability = Reachability::new(&problems)?;
         let control = ControlDriver {
+            backends: Backends::new(file.member.id, checks, &problems),
             monitors: Monitors::new(file.member.id, &problems),
-            log: EventLog::new(file.member.address, problems.clone()),
+            roster: Roster::new(file.member.address),
+            log: EventLog::new(problems.clone()),
             connection_log: crate::logging::connections::ConnectionWriter::start(
                 file.log.format,
                 std::io::stdout(),
@@ -211,7 +214,7 @@ impl Member {
             forwarder: self.forwarder,
             next_hops,
             blackhole,
-            links: Links::new(peers),
+            links: Links::new(peers, senders.finished.clone()),
             membership,
             catalog,
             shared,
@@ -223,7 +226,6 @@ impl Member {
                 history: problems.history().clone(),
                 started_ms: wall_ms(),
             },
-            backends: Backends::new(checks, &problems),
             servers,
             reachability,
             advertising,

@@ -215,6 +215,15 @@ impl MembershipDriver {
         let _ = self.commands.send(command);
         self.waker.wake();
     }
+
+    /// Passes on the file's seeds at other sites, if those have row tables of their own.
+    pub fn set_remote_seeds(&self, file: &phalanx_config::Config) {
+        if file.has_local_sites() {
+            self.command(Command::RemoteSeeds(
+                file.member.remote_seeds.iter().map(|seed| seed.address).collect(),
+            ));
+        }
+    }
 }
 
 impl Drop for MembershipDriver {

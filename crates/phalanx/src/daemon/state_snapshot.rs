@@ -229,13 +229,14 @@ pub(super) fn loss_risks(status: &Status, local: MemberId) -> Vec<String> {
     let served = super::control::member_servers::served_only_by(local, services, &status.health);
     reasons
         .extend(served.map(|service| format!("no other member has a usable server for service {service}")));
-    reasons.extend(replication_risks(status));
+    reasons.extend(replication_risks(status, local));
     reasons
 }
 
 /// Returns true if the flows of member `local` have all the backups that the cluster can give them.
 pub(super) fn is_replicated(status: &Status, local: MemberId) -> bool {
-    is_only_owner(status, local) && status.view.pending.is_none() || replication_risks(status).is_empty()
+    is_only_owner(status, local) && status.view.pending.is_none()
+        || replication_risks(status, local).is_empty()
 }
 
 fn is_only_owner(status: &Status, local: MemberId) -> bool {
@@ -243,12 +244,13 @@ fn is_only_owner(status: &Status, local: MemberId) -> bool {
 }
 
 /// Lists the [`loss_risks`] that end by themselves, if there is another owner.
-fn replication_risks(status: &Status) -> Vec<String> {
+fn replication_risks(status: &Status, local: MemberId) -> Vec<String> {
     let mut reasons = Vec::new();
+    let has_backup = !is_only_owner(status, local);
     if status.counters.is_behind {
         reasons.push("replication is behind, so new connections may have no backup".to_owned());
     }
-    if status.lacks_backups {
+    if status.lacks_backups && has_backup {
         let flows = counted(
             status.unprotected as usize,
             "flow is not acknowledged by its backup yet",

@@ -51,7 +51,7 @@ mod takeover;
 mod traffic;
 
 pub(super) use catalog::CatalogDaemon;
-pub(super) use forecast::{Rehearsal, forecast};
+pub(super) use forecast::Rehearsal;
 pub(super) use incidents::Incidents;
 pub(super) use member_handle::MemberHandle;
 pub(super) use rebalance::{EvictionOrder, FlowCount, RebalanceTarget};

@@ -56,7 +56,8 @@ macro_rules! with_log_fields {
 pub enum Severity {
     /// The member works, but the operator should fix something.
     Warning,
-    /// The member cannot serve, so routers must use another one.
+    /// The member cannot serve, so routers must use another one. Unless it is still joining, this needs an
+    /// [impeding reporter](crate::Problems::impeding_reporter).
     NotReady,
 }
 

@@ -24,10 +24,6 @@ fn detector_cannot_end_the_problem_of_another() {
     demotion.report(now, [found(Code::BackendsUnreachable, Severity::NotReady, "demoted")]);
     demotion.report(now, []);
     assert_eq!(problems.of(Severity::NotReady), ["no route"]);
-    assert!(
-        problems.is_unready_except(&[Code::HostSetup])
-            && !problems.is_unready_except(&[Code::BackendsUnreachable])
-    );
     routes.report(now, []);
     assert_eq!(problems.of(Severity::NotReady), [""; 0]);
 }
@@ -150,4 +146,20 @@ fn pause_replaces_the_problems_that_began_with_it_until_they_outlast_it() {
     assert_eq!(report(14, &["before", "during", "after"]), ["before"]);
     assert_eq!(report(15, &["before", "after"]), ["before", "after"]);
     assert_eq!(events(&problems), ["before", "during", "resolved: summary (this member)", "after"]);
+}
+
+#[test]
+fn impediment_ignores_the_delays_and_pauses_of_its_problem() {
+    let problems = Problems::default();
+    let reporter = problems.impeding_reporter(Impediment::HandOffs);
+    let (now, impediments) = (Instant::now(), problems.impediments());
+    problems.handle_pause(Pause { peer: None, ended: now, length: Duration::from_secs(1) });
+    reporter.report(now, [found(Code::HandOffsBlocked, Severity::Warning, "one peer")]);
+    assert!(!impediments.has(Impediment::HandOffs));
+    reporter.report(now, [found(Code::HandOffsBlocked, Severity::NotReady, "all peers")]);
+    assert_eq!(problems.of(Severity::NotReady), [""; 0]);
+    assert_eq!(impediments.reasons(), ["all peers"]);
+    assert!(impediments.has(Impediment::HandOffs) && !impediments.has(Impediment::Host));
+    reporter.report(now, []);
+    assert_eq!(impediments.reasons(), [""; 0]);
 }

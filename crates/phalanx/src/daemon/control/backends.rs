@@ -9,7 +9,7 @@ use phalanx_control::overrides::{OverrideRequest, Overrides};
 use phalanx_control::peer_replies::Replies;
 use phalanx_control::reset_agreement::ServiceBackend;
 use phalanx_control::{Control, Service};
-use phalanx_flow::BackendId;
+use phalanx_flow::{BackendId, MemberId};
 use phalanx_forwarder::{BackendKey, ServiceKey, ServiceSettings, Totals};
 use phalanx_health::{
     BackendCheck, CheckResults, Health, HealthChange, HealthDriver, HealthError, HealthTable, prefers_site,
@@ -24,6 +24,7 @@ use crate::daemon::policy::provisional_drains::{Failovers, ProvisionalDrains};
 use crate::daemon::policy::status_problems::shared_hosts;
 use crate::daemon::reconcile::Selection;
 
+mod agreement;
 mod report;
 
 /// Converts the services to the representation that `phalanx_control` uses.
@@ -66,6 +67,7 @@ pub(crate) fn planned(config: &Config, services: &EffectiveServices) -> Vec<Serv
 
 /// The health checks, and the results of theirs that are in force.
 pub(crate) struct Backends {
+    local: MemberId,
     pub(super) resets: Resets,
     pub(super) provisional_drains: ProvisionalDrains,
     pub(super) dispute_reporter: Reporter,
@@ -80,8 +82,9 @@ pub(crate) struct Backends {
 }
 
 impl Backends {
-    pub(crate) fn new(checks: HealthDriver, problems: &Problems) -> Self {
+    pub(crate) fn new(local: MemberId, checks: HealthDriver, problems: &Problems) -> Self {
         Self {
+            local,
             resets: Resets::default(),
             provisional_drains: ProvisionalDrains::default(),
             dispute_reporter: problems.reporter(),
@@ -92,6 +95,12 @@ impl Backends {
             unreported: Vec::new(),
             report: report::Report::new(problems),
         }
+    }
+
+    /// Tells the core which backends have begun to fail, and which services still await their first results.
+    pub(super) fn sample(&self, now: Instant, services: &EffectiveServices, core: &mut Control) {
+        core.set_failing(self.failing(services));
+        core.note_undecided_health(now, self.undecided_services());
     }
 
     /// The health that is in force.

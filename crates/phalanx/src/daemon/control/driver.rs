@@ -2,6 +2,7 @@
 
 pub(super) mod apply;
 mod automatic_drains;
+mod fitness;
 mod operator_requests;
 mod other_sites;
 mod peer_requests;

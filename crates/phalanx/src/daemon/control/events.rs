@@ -1,9 +1,7 @@
-//! Reports the events of the membership and the control core to the operator, and remembers what messages need.
+//! Reports the events of the membership and the control core to the operator.
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
 use std::collections::{HashMap, HashSet};
-use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use phalanx_admin::ChangeLevel::{self, Info, Warning as Warn};
@@ -11,15 +9,15 @@ use phalanx_config::counted;
 use phalanx_control::Event as ControlEvent;
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
-use phalanx_membership::ClusterView;
 use phalanx_membership::{DownReason, Event as MemberEvent, MemberState, View, Warning};
 use phalanx_replication::Event as ReplicationEvent;
 use phalanx_status::{
     About, Code, EventKind, Problems, Reporter, Severity, Subject, condition, named, names,
 };
-use tracing::field::DisplayValue;
+use tracing::field::display;
 
-use crate::daemon::policy::lost_members::{Forgotten, LostMembers};
+use super::roster::Roster;
+use crate::daemon::policy::lost_members::Forgotten;
 use crate::daemon::policy::name_lookup;
 use crate::daemon::state_snapshot::DriverCounters;
 
@@ -70,26 +68,15 @@ pub(crate) struct EventLog {
     warning_reporter: Reporter,
     lost_reporter: Reporter,
     plan_reporter: Reporter,
-    lost: LostMembers,
-    /// The members that were lost while this member [had no route to its peers](Self::lacks_route_to_peers).
+    /// The members that were lost while this member [had no route to its peers](Roster::lacks_route_to_peers).
     lost_without_route: HashSet<MemberId>,
-    own_address: Option<IpAddr>,
-    /// The addresses of the members in the view.
-    in_view: Vec<IpAddr>,
-    /// The addresses of all members seen, including those that are gone.
-    addresses: HashMap<MemberId, IpAddr>,
-    /// The sites of all members seen that have one.
-    sites: HashMap<MemberId, String>,
-    /// The site of each live or lost member that does not share this member's row table.
-    remote_sites: BTreeMap<MemberId, String>,
     /// When each peer's refusal of records was last logged.
     peer_full_logged: HashMap<MemberId, Instant>,
 }
 
 impl EventLog {
-    pub(crate) fn new(own_address: IpAddr, problems: Problems) -> Self {
+    pub(crate) fn new(problems: Problems) -> Self {
         Self {
-            own_address: Some(own_address),
             warning_reporter: problems.reporter(),
             lost_reporter: problems.reporter(),
             plan_reporter: problems.reporter(),
@@ -98,54 +85,14 @@ impl EventLog {
         }
     }
 
-    pub(super) const fn remote_sites(&self) -> &BTreeMap<MemberId, String> {
-        &self.remote_sites
-    }
-
-    pub(super) fn set_view(&mut self, view: &ClusterView) {
-        names::learn(&view.members);
-        let at_sites = view.members.iter().filter(|member| !member.metadata.site.is_empty());
-        self.sites.extend(at_sites.map(|member| (member.id, member.metadata.site.clone())));
-        self.remote_sites.retain(|id, _| view.get(*id).is_none());
-        self.remote_sites.extend(view.remote().map(|member| (member.id, member.metadata.site.clone())));
-        self.in_view = view
-            .members
-            .iter()
-            .filter(|member| !view.is_remote(member.id))
-            .map(|member| member.address.ip())
-            .collect();
-        self.addresses.extend(view.members.iter().map(|member| (member.id, member.address.ip())));
-    }
-
-    /// Returns true if this host has no route to any peer. Its view then says nothing about them, and keeps changing
-    /// because it still hears them.
-    pub(super) fn lacks_route_to_peers(&self) -> bool {
-        let all = self.in_view.iter().copied().chain(self.lost_addresses());
-        let mut peers = all.filter(|peer| Some(*peer) != self.own_address).peekable();
-        peers.peek().is_some() && peers.all(|peer| phalanx_netlink::lacks_route(self.own_address, peer))
-    }
-
-    /// Iterates over the members that are confirmed dead, each with its address and the time of its failure.
-    pub(super) fn lost(&self) -> impl Iterator<Item = (MemberId, Option<IpAddr>, Instant)> {
-        self.lost.iter()
-    }
-
-    /// Returns the sites that have a lost member, and none in `view`.
-    pub(super) fn lost_sites(&self, view: &ClusterView) -> BTreeSet<String> {
-        let sites = self.lost().filter_map(|(id, ..)| self.sites.get(&id));
-        sites
-            .filter(|site| view.members.iter().all(|member| member.metadata.site != **site))
-            .cloned()
-            .collect()
-    }
-
     /// Counts a refused reload of the file, which the caller has logged.
     pub(super) fn count_refused_reload(&mut self, error: &str) {
         self.counters.reloads_refused += 1;
         self.add_to_history(EventKind::Other, ChangeLevel::Error, &format!("reload refused: {error}"));
     }
 
-    pub(super) fn handle_member_event(&mut self, event: MemberEvent, view: &ClusterView) {
+    /// Reports an event that the `roster` has taken. Its member `was_lost` before.
+    pub(super) fn handle_member_event(&mut self, event: MemberEvent, was_lost: bool, roster: &Roster) {
         match event {
             // Most of these clear before an operator could react. `Monitors::check_view` reports those that persist.
             MemberEvent::Warning(
@@ -155,14 +102,14 @@ impl EventLog {
             MemberEvent::Warning(Warning::SharedDiffers { .. }) => {}
             MemberEvent::Warning(warning) => {
                 let (summary, member) = summarize(&warning);
-                let member = member.map(tracing::field::display);
+                let member = member.map(display);
                 let condition =
                     condition!(about(&warning), Severity::Warning, summary, warning.describe(named), member);
                 self.warning_reporter.report_once(Instant::now(), condition.with_changing_figures());
             }
-            MemberEvent::MemberUp(id) => self.handle_member_up(id),
-            MemberEvent::MemberDown { id, reason } => self.handle_member_down(id, reason, view),
-            MemberEvent::Liveness { id, liveness } => self.report_liveness(id, liveness),
+            MemberEvent::MemberUp(id) => self.handle_member_up(id, was_lost, roster),
+            MemberEvent::MemberDown { id, reason } => self.handle_member_down(id, reason, roster),
+            MemberEvent::Liveness { id, liveness } => self.report_liveness(id, liveness, roster),
             MemberEvent::StateChanged(state) => self.report_own_state(state),
             // This member sent no probes while it was paused.
             MemberEvent::ProbesUnanswered
@@ -185,15 +132,15 @@ impl EventLog {
     }
 
     /// Adds a change of the view to the history.
-    fn add_view_change(&self, subject: Subject, level: ChangeLevel, text: &str) {
-        if !self.lacks_route_to_peers() {
+    fn add_view_change(&self, roster: &Roster, subject: Subject, level: ChangeLevel, text: &str) {
+        if !roster.lacks_route_to_peers() {
             self.problems.history().add(EventKind::Member, level, subject, text);
         }
     }
 
     /// Adds an event about another member to the history.
-    fn add_about(&self, id: MemberId, level: ChangeLevel, text: &str) {
-        self.add_view_change(Subject::member(id.0), level, text);
+    fn add_about(&self, roster: &Roster, id: MemberId, level: ChangeLevel, text: &str) {
+        self.add_view_change(roster, Subject::member(id.0), level, text);
     }
 
     /// Returns a member's name as a log field, which is omitted while the name is unknown.
@@ -201,69 +148,49 @@ impl EventLog {
         names::all().get(id.0).map(str::to_owned)
     }
 
-    /// Formats a member's ID and address for messages.
-    pub(super) fn name_of(&self, id: MemberId) -> String {
-        name_lookup::describe_member(id, self.addresses.get(&id).copied())
+    fn handle_member_up(&self, id: MemberId, rejoined: bool, roster: &Roster) {
+        let name = roster.name_of(id);
+        self.report_lost(Instant::now(), roster);
+        self.add_about(roster, id, Info, &format!("{name} is up{}", if rejoined { " again" } else { "" }));
+        tracing::info!(member = %id, name = Self::name_field(id), address = roster.address_of(id).map(display), rejoined, "member up");
     }
 
-    /// Returns a member's address as a log field, which is omitted while the address is unknown.
-    fn address_of(&self, id: MemberId) -> Option<DisplayValue<IpAddr>> {
-        self.addresses.get(&id).copied().map(tracing::field::display)
-    }
-
-    fn handle_member_up(&mut self, id: MemberId) {
-        let name = self.name_of(id);
-        let rejoined = self.lost.remove(id);
-        self.report_lost(Instant::now());
-        self.add_about(id, Info, &format!("{name} is up{}", if rejoined { " again" } else { "" }));
-        tracing::info!(member = %id, name = Self::name_field(id), address = self.address_of(id), rejoined, "member up");
-    }
-
-    fn handle_member_down(&mut self, id: MemberId, reason: DownReason, view: &ClusterView) {
-        let (name, address) = (self.name_of(id), self.address_of(id));
+    fn handle_member_down(&mut self, id: MemberId, reason: DownReason, roster: &Roster) {
+        let (name, address) = (roster.name_of(id), roster.address_of(id).map(display));
         match reason {
             DownReason::Left => {
-                self.remote_sites.remove(&id);
-                // A member of another site may have left during a partition.
-                self.lost.remove(id);
-                self.report_lost(Instant::now());
+                self.report_lost(Instant::now(), roster);
                 tracing::info!(member = %id, name = Self::name_field(id), address, ?reason, "member left");
-                self.add_about(id, Info, &format!("{name} left the cluster gracefully"));
+                self.add_about(roster, id, Info, &format!("{name} left the cluster gracefully"));
             }
             DownReason::Restarted => {
                 tracing::warn!(member = %id, name = Self::name_field(id), address, ?reason, "member restarted");
-                let is_remote = self.remote_sites.contains_key(&id);
+                let is_remote = roster.remote_sites().contains_key(&id);
                 let effect = if is_remote { "" } else { "; its connections failed over to its backups" };
-                self.add_about(id, Warn, &format!("{name} restarted{effect}"));
+                self.add_about(roster, id, Warn, &format!("{name} restarted{effect}"));
             }
             DownReason::Confirmed => {
-                self.lost.insert(
-                    Instant::now(),
-                    id,
-                    self.addresses.get(&id).copied(),
-                    Self::name_field(id),
-                    view,
-                );
-                if self.lacks_route_to_peers() {
+                if roster.lacks_route_to_peers() {
                     self.lost_without_route.insert(id);
                 } else {
                     self.lost_without_route.remove(&id);
                 }
-                self.report_lost(Instant::now());
+                self.report_lost(Instant::now(), roster);
             }
         }
     }
 
-    fn report_lost(&self, now: Instant) {
-        let lacks_route = self.lacks_route_to_peers();
+    /// Call it once per second, because the routes to the peers may change.
+    pub(super) fn report_lost(&self, now: Instant, roster: &Roster) {
+        let lacks_route = roster.lacks_route_to_peers();
         let isolation = lacks_route.then(|| {
             let detail = "this host has no route to any other member, so it cannot tell whether they are running; restore its routes";
             condition!(Code::MemberIsolated, Severity::Warning, "no route to any member", detail).raise_after(Duration::from_secs(1))
         });
         let down = |id: MemberId| {
-            let name = self.name_of(id);
+            let name = roster.name_of(id);
             // Another site cannot tell a failure from a cut. All sites use one sentence, so that it is listed once.
-            let detail = match self.sites.get(&id).filter(|_| !self.remote_sites.is_empty()) {
+            let detail = match roster.site_of(id).filter(|_| !roster.remote_sites().is_empty()) {
                 Some(site) => format!(
                     "{name} at site {site} is down or unreachable; check its host, its daemon and the WAN"
                 ),
@@ -272,22 +199,23 @@ impl EventLog {
                 ),
             };
             let about = (Code::MemberDown, Subject::member(id.0));
-            let down = condition!(about, Severity::Warning, "member down", detail, member = %id, name = Self::name_field(id), address = self.address_of(id), reason = %"Confirmed");
+            let down = condition!(about, Severity::Warning, "member down", detail, member = %id, name = Self::name_field(id), address = roster.address_of(id).map(display), reason = %"Confirmed");
             if self.lost_without_route.contains(&id) {
                 (!lacks_route).then(|| down.raise_after(RETURN_TIME))
             } else {
                 Some(down)
             }
         };
-        self.lost_reporter.report(now, self.lost().filter_map(|(id, ..)| down(id)).chain(isolation));
+        self.lost_reporter.report(now, roster.lost().filter_map(|(id, ..)| down(id)).chain(isolation));
     }
 
-    fn report_liveness(&self, id: MemberId, liveness: Liveness) {
-        let (name, address) = (self.name_of(id), self.address_of(id));
+    fn report_liveness(&self, id: MemberId, liveness: Liveness, roster: &Roster) {
+        let (name, address) = (roster.name_of(id), roster.address_of(id).map(display));
         match liveness {
             Liveness::Suspect => {
                 tracing::warn!(member = %id, name = Self::name_field(id), address, ?liveness, "member not responding; failing over to its backups");
                 self.add_about(
+                    roster,
                     id,
                     Warn,
                     &format!("{name} is not responding; its backups are serving its connections"),
@@ -295,7 +223,7 @@ impl EventLog {
             }
             Liveness::Alive => {
                 tracing::info!(member = %id, name = Self::name_field(id), address, ?liveness, "member responding again");
-                self.add_about(id, Info, &format!("{name} is responding again"));
+                self.add_about(roster, id, Info, &format!("{name} is responding again"));
             }
             // `handle_member_down` adds the history entry.
             Liveness::Down => {
@@ -322,51 +250,32 @@ impl EventLog {
         self.add_to_history(EventKind::Member, Info, text);
     }
 
-    /// Forgets the lost members that will not return, and returns them. Call it once per second.
-    pub(super) fn forget_lost(&mut self, now: Instant, view: &ClusterView) -> Vec<MemberId> {
-        self.report_lost(now);
-        let forgotten = self.lost.poll_forgotten(now, view);
-        for &(id, reason) in &forgotten {
-            let why = match reason {
-                Forgotten::Expired => {
-                    tracing::info!(member = %id, "member down for a day; no longer listed");
-                    "it has been down for a day".to_owned()
-                }
-                Forgotten::ReplacedBy(successor) => {
-                    tracing::info!(member = %id, %successor, "member replaced; no longer listed");
-                    format!("{} has replaced it", self.name_of(successor))
-                }
-            };
-            self.record_forgotten(now, id, &why);
-        }
-        forgotten.into_iter().map(|(id, _)| id).collect()
+    /// Reports that a lost member is no longer listed. Without a `reason`, an operator has asked for that.
+    pub(super) fn handle_forgotten(&self, id: MemberId, reason: Option<Forgotten>, roster: &Roster) {
+        let why = match reason {
+            None => {
+                tracing::info!(member = %id, "member forgotten; no longer listed");
+                "an operator has run `phalanx forget`".to_owned()
+            }
+            Some(Forgotten::Expired) => {
+                tracing::info!(member = %id, "member down for a day; no longer listed");
+                "it has been down for a day".to_owned()
+            }
+            Some(Forgotten::ReplacedBy(successor)) => {
+                tracing::info!(member = %id, %successor, "member replaced; no longer listed");
+                format!("{} has replaced it", roster.name_of(successor))
+            }
+        };
+        self.add_about(
+            roster,
+            id,
+            Info,
+            &format!("{} is no longer listed, because {why}", roster.name_of(id)),
+        );
+        self.report_lost(Instant::now(), roster);
     }
 
-    /// Forgets a member on an operator's request. Returns true if it was lost.
-    pub(super) fn forget(&mut self, now: Instant, id: MemberId) -> bool {
-        let was_lost = self.lost.remove(id);
-        if was_lost {
-            tracing::info!(member = %id, "member forgotten; no longer listed");
-            self.record_forgotten(now, id, "an operator has run `phalanx forget`");
-        }
-        was_lost
-    }
-
-    fn record_forgotten(&mut self, now: Instant, id: MemberId, why: &str) {
-        self.remote_sites.remove(&id);
-        self.add_about(id, Info, &format!("{} is no longer listed, because {why}", self.name_of(id)));
-        self.report_lost(now);
-        names::forget(id);
-    }
-
-    /// The addresses of the members that are confirmed dead. Suspected ones do not count: their backups first recover
-    /// the unreplicated flows, which needs the hashed backends to stay as they were.
-    pub(super) fn lost_addresses(&self) -> Vec<IpAddr> {
-        let sharing_rows = self.lost().filter(|(id, ..)| !self.remote_sites.contains_key(id));
-        sharing_rows.filter_map(|(_, address, _)| address).collect()
-    }
-
-    pub(super) fn handle_core_event(&mut self, event: &ControlEvent, view: &View) {
+    pub(super) fn handle_core_event(&mut self, event: &ControlEvent, view: &View, roster: &Roster) {
         match event {
             ControlEvent::Installed(_) => self.plan_reporter.report(Instant::now(), []),
             ControlEvent::NotInstalled(error) => {
@@ -397,7 +306,7 @@ impl EventLog {
                     digest,
                     "cluster view changed"
                 );
-                self.add_view_change(Subject::default(), Info, &message);
+                self.add_view_change(roster, Subject::default(), Info, &message);
             }
             ControlEvent::Slots(_)
             | ControlEvent::Preallocated
@@ -408,6 +317,7 @@ impl EventLog {
                 tracing::info!(records, "copying flow records to their new owners and backups");
                 let records = counted(*records, "flow record", "flow records");
                 self.add_view_change(
+                    roster,
                     Subject::default(),
                     Info,
                     &format!("transferring {records} to new owners and backups"),

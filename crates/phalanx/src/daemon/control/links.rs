@@ -3,10 +3,14 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
+use phalanx_control::peer_replies::Replies;
 use phalanx_control::{Control, are_different_sites};
 use phalanx_flow::MemberId;
 use phalanx_membership::{ClusterView, View};
+use tokio::sync::mpsc;
 
+use super::inboxes::Finished;
+use crate::daemon::peer_rpc;
 use crate::daemon::peers::{Link, Peer, Peers};
 
 /// Frames for a peer are sent without waiting for the rest of the flush once they have this size.
@@ -22,15 +26,28 @@ pub(crate) struct Links {
     open: HashMap<MemberId, Link>,
     /// The peers that share this member's row table. The links to others carry only requests.
     expected: Vec<MemberId>,
+    finished: mpsc::UnboundedSender<Finished>,
 }
 
 impl Links {
-    pub(crate) fn new(peers: Peers) -> Self {
-        Self { peers, open: HashMap::new(), expected: Vec::new() }
+    pub(in crate::daemon) fn new(peers: Peers, finished: mpsc::UnboundedSender<Finished>) -> Self {
+        Self { peers, open: HashMap::new(), expected: Vec::new(), finished }
     }
 
     pub(super) const fn peers(&self) -> &Peers {
         &self.peers
+    }
+
+    /// Sends a request to `members`. Their replies return to the control task.
+    pub(super) fn ask<R: peer_rpc::Request + 'static>(
+        &self,
+        members: Vec<MemberId>,
+        request: R,
+        then: fn(Replies<R::Reply>) -> Finished,
+    ) {
+        let (replies, finished) =
+            (self.peers.ask_all(members, request, peer_rpc::Limits::DEFAULT), self.finished.clone());
+        tokio::spawn(async move { drop(finished.send(then(replies.await))) });
     }
 
     pub(super) fn is_connected(&self, peer: MemberId) -> bool {

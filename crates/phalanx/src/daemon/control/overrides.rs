@@ -15,7 +15,7 @@ use phalanx_services::{Configured, OverrideStore, format_value};
 use phalanx_status::{EventKind, History, Subject as EventSubject, named};
 use tracing::field::{DisplayValue, display};
 
-use super::events::EventLog;
+use super::roster::Roster;
 use crate::daemon::peer_rpc::OverridesReply;
 use crate::daemon::policy::name_lookup;
 
@@ -268,11 +268,11 @@ impl OverrideDriver {
 pub(super) struct Confirmation(BTreeMap<MemberId, (String, String)>);
 
 impl Confirmation {
-    pub(super) fn new(view: &ClusterView, local: MemberId, log: &EventLog) -> Self {
+    pub(super) fn new(view: &ClusterView, local: MemberId, roster: &Roster) -> Self {
         let others = view.members.iter().filter(|member| member.id != local);
         Self(
             others
-                .map(|member| (member.id, (log.name_of(member.id), member.metadata.version.clone())))
+                .map(|member| (member.id, (roster.name_of(member.id), member.metadata.version.clone())))
                 .collect(),
         )
     }

@@ -14,24 +14,22 @@ use phalanx_config::{BackendSpec, Config, OwnerSite, ServiceSpec};
 use phalanx_control::Control;
 use phalanx_fitness::{DemotionState, Evidence, Isolation, Outage, Queries, Query, Reports, Serves, Verdict};
 use phalanx_flow::MemberId;
-use phalanx_forwarder::{Bypass, ServiceKey};
+use phalanx_forwarder::{Bypass, Forwarder, ServiceKey};
 use phalanx_health::BackendCheck;
 use phalanx_host::{NextHopDriver, Obstacle, Role};
 use phalanx_membership::{View, Warning};
 use phalanx_services::Effective;
-use phalanx_status::{Code, Problems, Reporter};
+use phalanx_status::{Impediment, Impediments, Problems, Reporter};
 
 use self::client_paths::ClientPaths;
 use self::problems::{backends_unreachable, bypassed, clients_unreachable, hand_offs_lost};
 use super::backends::Backends;
+use super::inboxes::Finished;
 use super::links::Links;
+use crate::daemon::peer_rpc;
 
 /// How long a backend must be unreachable to count. Shorter gaps occur at startup and while a route is replaced.
 const UNREACHABLE_GRACE: Duration = Duration::from_secs(1);
-
-/// The problems that a demotion itself raises.
-const OF_DEMOTION: [Code; 4] =
-    [Code::BackendsUnreachable, Code::ClientsUnreachable, Code::ForwarderBypassed, Code::HandOffsBlocked];
 
 /// How long all of a member's hand-offs must fail to count. A member without CPU time loses echoes for shorter times.
 const HAND_OFFS_GRACE: Duration = Duration::from_secs(3);
@@ -45,6 +43,7 @@ pub(super) struct Observer<'a> {
     pub(super) next_hops: &'a NextHopDriver,
     pub(super) links: &'a Links,
     pub(super) advertisements: &'a Advertisements,
+    pub(super) forwarder: &'a dyn Forwarder,
     pub(super) bypass: Option<Bypass>,
     pub(super) lacks_route_to_peers: bool,
 }
@@ -61,12 +60,13 @@ pub(crate) struct Reachability {
     yielded: BTreeSet<IpAddr>,
     /// Since when this member's hand-offs have reached none of its peers.
     loses_echoes_since: Option<Instant>,
-    problems: Problems,
-    reporter: Reporter,
+    impediments: Impediments,
+    /// For the problems of the backends, of the clients and of the hand-offs.
+    reporters: [Reporter; 3],
 }
 
 impl Reachability {
-    pub(crate) fn new(problems: Problems) -> anyhow::Result<Self> {
+    pub(crate) fn new(problems: &Problems) -> anyhow::Result<Self> {
         Ok(Self {
             verdict: Verdict::default(),
             outage: Outage::default(),
@@ -75,13 +75,33 @@ impl Reachability {
             clients: ClientPaths::open()?,
             yielded: BTreeSet::new(),
             loses_echoes_since: None,
-            reporter: problems.reporter(),
-            problems,
+            impediments: problems.impediments().clone(),
+            reporters: [Impediment::Backends, Impediment::Clients, Impediment::HandOffs]
+                .map(|kind| problems.impeding_reporter(kind)),
         })
     }
 
     pub(super) const fn is_demoted(&self) -> bool {
         self.verdict.flows.better().is_some()
+    }
+
+    /// Tests the routes to the clients whose replies were dropped, and asks the peers for their gateways if that is due. The
+    /// forwarder does not see the replies of this host's own server, but their handshakes stay `waiting`.
+    pub(super) fn test_paths(
+        &mut self,
+        now: Instant,
+        observer: &Observer<'_>,
+        waiting: impl IntoIterator<Item = (IpAddr, IpAddr)>,
+    ) {
+        let dropped = observer.forwarder.take_unrouted_replies().into_iter();
+        let dropped = dropped.map(|reply| (reply.source_address(), reply.destination_address()));
+        let has_yielded = self.is_demoted();
+        self.clients.test_routes(now, &observer.effective.services, dropped.chain(waiting), has_yielded);
+        if let Some(peers) =
+            self.clients.gateways.poll_query(now, observer.core.view(), observer.file.member.id)
+        {
+            observer.links.ask(peers, peer_rpc::Gateways(), Finished::Gateways);
+        }
     }
 
     /// Renews the verdict. Returns the peers to ask what they serve, if that is due.
@@ -158,7 +178,7 @@ impl Reachability {
         }
         serves_any |= all.iter().any(|service| service.on_members.is_some());
         let all = !serves_any && !services.is_empty();
-        Outage { blocked: self.problems.is_unready_except(&OF_DEMOTION), services, all, ..Outage::default() }
+        Outage { blocked: self.impediments.has(Impediment::Host), services, all, ..Outage::default() }
     }
 
     /// Blocks the member if a bypass of its forwarder lasts, or if its hand-offs reach no peer.
@@ -186,16 +206,15 @@ impl Reachability {
         has_changed
     }
 
-    /// Builds the reply to a peer's query about `asked`.
+    /// Answers a peer that cannot serve the `asked` services, some of them because of these `clients`.
     pub(super) fn serves(
-        &self,
-        local: MemberId,
+        &mut self,
+        observer: &Observer<'_>,
         asked: &[ServiceKey],
-        unaffirmed: &HashSet<ServiceKey>,
-        effective: &Effective,
-        backends: &Backends,
-        next_hops: &NextHopDriver,
+        clients: &[(ServiceKey, Option<IpAddr>)],
     ) -> Serves {
+        let Observer { file, effective, backends, next_hops, advertisements, .. } = observer;
+        let unaffirmed = self.clients.unaffirmed(clients, advertisements);
         let services = &effective.services;
         let now = Instant::now();
         let checks = checks_by_service(services, backends);
@@ -206,7 +225,7 @@ impl Reachability {
                 .find(|service| service.key() == *key && !effective.configured.is_foreign(service))
                 .filter(|_| !unaffirmed.contains(key))?;
             if service.on_members.is_some() {
-                let own = service.server_of(local).filter(|own| own.effective_weight() > 0)?;
+                let own = service.server_of(file.member.id).filter(|own| own.effective_weight() > 0)?;
                 return backends.health().is_usable(*key, service.backend_id(own)).then_some(0);
             }
             // A service that has just been added is not in the outage yet, even if no backend is reachable.
@@ -235,11 +254,13 @@ impl Reachability {
             observer.bypass.as_ref().map(|bypass| bypassed(bypass, better.filter(|_| bypass.lasts)));
         let of_hand_offs =
             better.filter(|_| outage.has_lost_echoes && observer.bypass.is_none()).map(hand_offs_lost);
-        let found: Vec<_> =
-            [of_backends, of_clients, of_bypass, of_hand_offs].into_iter().flatten().collect();
+        let found = [of_backends, of_clients, of_bypass.or(of_hand_offs)];
         // A demotion outlasts its cause for a while, and so does its problem.
-        if better.is_none() || !found.is_empty() {
-            self.reporter.report(now, found);
+        if better.is_none() || found.iter().any(Option::is_some) {
+            self.reporters
+                .iter()
+                .zip(found)
+                .for_each(|(reporter, condition)| reporter.report(now, condition));
         }
     }
 }

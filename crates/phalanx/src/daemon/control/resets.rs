@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use phalanx_advertise::Advertisements;
 use phalanx_config::{Protocol, ServiceSpec};
 use phalanx_control::FailedBackends;
 use phalanx_control::overrides::{OverrideRequest, Overrides};
@@ -12,8 +13,10 @@ use phalanx_control::reset_agreement::{LoneDecision, ResetAgreement, ServiceBack
 use phalanx_flow::MemberId;
 use phalanx_forwarder::{BackendKey, ServiceKey};
 use phalanx_health::{BackendCheck, HealthTable};
+use phalanx_host::{NextHopDriver, Obstacle};
+use phalanx_membership::View;
 
-use crate::daemon::policy::eviction::{Evidence, Ground, overdue};
+use crate::daemon::policy::eviction::{Evidence, Ground, dead_machines, overdue};
 use crate::daemon::policy::manual_recovery::ManualRecovery;
 
 /// The members' agreement on the backends that this member finds unhealthy.
@@ -69,6 +72,22 @@ impl Resets {
         let changed = self.agreement.handle_lost_voters(now, decision);
         self.log_changes(&changed, names, true);
         !changed.is_empty()
+    }
+
+    /// Finds the failed members whose machines are dead, so that their servers' flows are evicted. Returns true after a change.
+    pub(super) fn find_dead_machines(
+        &mut self,
+        local: MemberId,
+        view: &View,
+        services: &[ServiceSpec],
+        next_hops: &NextHopDriver,
+        advertisements: &Advertisements,
+    ) -> bool {
+        let silent =
+            next_hops.unreachable().into_iter().filter(|one| matches!(one.why, Obstacle::NoReply(_)));
+        let silent = silent.map(|one| one.address).collect();
+        let dead = dead_machines(local, view, services, &silent, |vip| advertisements.hears_router(vip));
+        std::mem::replace(&mut self.dead_machines, dead) != self.dead_machines
     }
 
     fn log_changes(&self, changed: &[ServiceBackend], names: &Overrides, is_alone: bool) {

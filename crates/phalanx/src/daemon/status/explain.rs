@@ -92,7 +92,8 @@ pub(super) async fn explain_flow(handle: &MemberHandle, flow: FlowQuery) -> Expl
             backend: held.backend,
             state: flow_state_name(held.state).to_owned(),
             recovered: held.recovered,
-            protected: held.protected,
+            // The record keeps its flag when the last backup fails.
+            protected: held.protected && facts.backup.is_some(),
             dormant: held.dormant,
             idle_ms: u64::from(held.idle_ms),
         })

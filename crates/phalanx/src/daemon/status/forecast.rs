@@ -10,7 +10,9 @@ use phalanx_flow::member::Liveness;
 use phalanx_status::named;
 
 use super::MemberHandle;
+use super::Queries;
 use super::cluster_totals::Counter;
+use crate::daemon::operator_request::Reply;
 use crate::daemon::policy::actions::drain_exception;
 
 /// An action that was validated and not performed.
@@ -24,8 +26,16 @@ pub(in crate::daemon) struct Rehearsal {
     pub(in crate::daemon) warnings: Vec<String>,
 }
 
+impl Rehearsal {
+    /// Replies with the forecast, once the members have counted their flows.
+    pub(in crate::daemon) fn answer(self, queries: &Queries, reply: Reply) {
+        let forecast = forecast(Arc::clone(&queries.counter), self);
+        tokio::spawn(async move { drop(reply.send(Ok(Done { changed: Some(false), ..forecast.await }))) });
+    }
+}
+
 /// Describes the effect of an action, by a current count of the connections.
-pub(in crate::daemon) async fn forecast(counter: Arc<Counter>, rehearsal: Rehearsal) -> Done {
+async fn forecast(counter: Arc<Counter>, rehearsal: Rehearsal) -> Done {
     let handle = &counter.member;
     let Rehearsal { subjects, has_deadline, exits, mut warnings } = rehearsal;
     let totals = counter.totals(Freshness::Current).await;

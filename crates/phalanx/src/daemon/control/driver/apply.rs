@@ -11,7 +11,7 @@ use phalanx_health::HealthChange;
 
 use crate::daemon::control::backends::planned;
 use crate::daemon::control::inboxes::Finished;
-use crate::daemon::control::{ControlDriver, reload};
+use crate::daemon::control::{ControlDriver, nat_replies, reload};
 use crate::daemon::membership::Command;
 use crate::daemon::reconcile::{Change, Configuration, Overlay, Selection};
 
@@ -62,11 +62,19 @@ impl ControlDriver {
             }
             Change::Checks { services, is_joining } => self.backends.reload_checks(&services, is_joining),
             Change::Backends(selection, overlay) => self.apply_backends(now, &selection, &overlay),
-            Change::Samples => self.apply_samples(now),
+            Change::Samples => {
+                self.backends.sample(now, &self.state.effective().services, &mut self.core);
+                self.core
+                    .set_site_delay(self.links.site_delay(self.core.view(), &self.state.file().member.site));
+            }
             Change::Blocks(blocks) => self.core.set_blocks(blocks),
             Change::Drains(drains) => self.advertising.set_drains(now, drains),
             Change::Offers(services) => self.exchange_offers(now, &services),
-            Change::NatReplies => self.exchange_nat_replies(now),
+            Change::NatReplies => {
+                let local = self.state.file().member.id;
+                nat_replies::exchange(now, local, &mut self.nat_replies, &mut self.core, &self.links);
+                self.state.inputs.own.nat_replies = self.nat_replies.digest();
+            }
             Change::JoinWait(waits) => self.membership.command(Command::AwaitsHealthChecks(waits)),
             Change::KeepsLeaseInPair(keeps) => self.membership.command(Command::KeepsLeaseInPair(keeps)),
             Change::Metadata(metadata) => self.membership.command(Command::Metadata(*metadata)),
@@ -140,7 +148,7 @@ impl ControlDriver {
             self.forwarder.set_syn_flood_rate(file.forwarder.syn_flood_rate);
         }
         self.membership.command(Command::Seeds(file.member.seeds.iter().map(|seed| seed.address).collect()));
-        self.set_remote_seeds(file);
+        self.membership.set_remote_seeds(file);
         // Gossip first: it decrypts with every key of the file, so the order among members does not matter.
         self.membership.command(Command::Keys(keys.clone()));
         if old.sources.keys != *keys {
@@ -161,13 +169,13 @@ impl ControlDriver {
         self.prepared = None;
         let outside_kubernetes = &effective.services[..effective.configured.outside_kubernetes().len()];
         self.servers.bypass_failed_server(outside_kubernetes, &selection.health);
-        self.query_peers(now);
-    }
-
-    fn apply_samples(&mut self, now: Instant) {
-        self.core.set_failing(self.backends.failing(&self.state.effective().services));
-        self.core.note_undecided_health(now, self.backends.undecided_services());
-        self.core.set_site_delay(self.links.site_delay(self.core.view(), &self.state.file().member.site));
+        self.backends.query_peers(
+            now,
+            &self.links,
+            &self.cluster,
+            self.core.view(),
+            self.overrides.current(),
+        );
     }
 
     /// Publishes the state of this member's own servers, and reads its own offer and those of its peers.

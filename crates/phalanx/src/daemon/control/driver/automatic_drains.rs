@@ -63,7 +63,7 @@ impl ControlDriver {
         let responsive =
             view.members.iter().filter(|peer| !peer.is_unresponsive() && self.links.is_connected(peer.id));
         let responsive = responsive.map(|peer| (peer.id, peer.metadata.site.as_str()));
-        let known = view.members.iter().map(|member| member.id).chain(self.log.lost().map(|(id, ..)| id));
+        let known = view.members.iter().map(|member| member.id).chain(self.roster.lost().map(|(id, ..)| id));
         let site = &self.state.file().member.site;
         self.backends.provisional_drains.handle_peers(now, site, &responsive.collect(), &known.collect());
 

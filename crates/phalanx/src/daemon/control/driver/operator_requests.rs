@@ -3,22 +3,23 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use phalanx_admin::{Action, BackendKey, Done, LeaveOrder, RebalanceOrder, Refusal};
+use phalanx_admin::{Action, Done, LeaveOrder, Refusal};
 use phalanx_control::overrides::{Cause, MAX_RECORDS, OverrideRequest, Subject};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
-use phalanx_membership::Release;
 
 use crate::daemon::control::ControlDriver;
+use crate::daemon::control::forgetting::Forgetting;
 use crate::daemon::control::inboxes::Finished;
 use crate::daemon::control::overrides::Confirmation;
+use crate::daemon::control::rebalance::Rebalance;
 use crate::daemon::membership::Command;
 use crate::daemon::operator_request::{FlowFacts, Reply, Request};
 use crate::daemon::peer_rpc;
 use crate::daemon::policy::actions::Actions;
-use crate::daemon::policy::{ejection, lost_members, rebalance};
+use crate::daemon::policy::ejection;
 use crate::daemon::reconcile::NewSource;
-use crate::daemon::status::{RebalanceTarget, Rehearsal, forecast};
+use crate::daemon::status::Rehearsal;
 
 impl ControlDriver {
     pub(in crate::daemon::control) fn handle_request(&mut self, request: Request) {
@@ -39,7 +40,7 @@ impl ControlDriver {
                 {
                     let (now, health) = (Instant::now(), self.backends.health());
                     let drains = ejection::eject(now, service, &failing, health, self.overrides.current());
-                    let is_member_missing = self.log.lost().next().is_some();
+                    let is_member_missing = self.roster.lost().next().is_some();
                     self.drain_automatically(now, Cause::Ejection, drains, is_member_missing);
                 }
             }
@@ -68,10 +69,8 @@ impl ControlDriver {
                 return match self.order_leave(&order) {
                     Ok(done) if order.dry_run => {
                         let subjects = vec![Subject::Member(self.state.file().member.id.0)];
-                        self.rehearse(
-                            Rehearsal { subjects, has_deadline: false, exits: true, warnings: done.warnings },
-                            reply,
-                        );
+                        Rehearsal { subjects, has_deadline: false, exits: true, warnings: done.warnings }
+                            .answer(&self.queries, reply);
                     }
                     Ok(_) if order.wait => self.leave.add_waiter(reply),
                     result => drop(reply.send(result)),
@@ -81,16 +80,31 @@ impl ControlDriver {
                 Ok((requests, Done { warnings, .. })) if order.dry_run => {
                     let subjects = requests.into_iter().map(|request| request.subject).collect();
                     let has_deadline = order.deadline_ms.is_some();
-                    return self
-                        .rehearse(Rehearsal { subjects, has_deadline, exits: false, warnings }, reply);
+                    return Rehearsal { subjects, has_deadline, exits: false, warnings }
+                        .answer(&self.queries, reply);
                 }
                 prepared => prepared,
             },
-            Action::Forget(order) => return self.forget_everywhere(MemberId(order.member), reply),
-            Action::Rebalance(order) if order.release_pins == Some(true) => {
-                return self.release_pins(order, reply);
+            Action::Forget(order) => {
+                let id = MemberId(order.member);
+                return match Forgetting::of(id, &self.state.file().member, &self.cluster, &self.roster) {
+                    Ok(forgetting) => {
+                        forgetting.tell_peers(self.forget(id), self.links.peers().clone(), reply)
+                    }
+                    Err(refusal) => drop(reply.send(Err(refusal))),
+                };
             }
-            Action::Rebalance(order) => return self.rebalance(order, reply),
+            Action::Rebalance(order) => {
+                let rebalance = Rebalance {
+                    file: self.state.file(),
+                    services: &self.state.effective().services,
+                    core: &mut self.core,
+                    forwarder: &*self.forwarder,
+                    peers: self.links.peers(),
+                    queries: &self.queries,
+                };
+                return rebalance.begin(order, reply);
+            }
             Action::Undrain(order) => actions.prepare_undrain(&order),
             Action::Weight(order) => actions.prepare_weight(&order),
             Action::Block(order) => actions.prepare_block(&order),
@@ -100,72 +114,6 @@ impl ControlDriver {
             Ok((requests, done)) => self.set_overrides(requests, done, reply),
             Err(refusal) => drop(reply.send(Err(refusal))),
         }
-    }
-
-    /// Has all members forget a failed one. A member that has started since the failure does not know of it.
-    fn forget_everywhere(&mut self, id: MemberId, reply: Reply) {
-        let name = self.log.name_of(id);
-        let view = Arc::clone(&self.cluster);
-        if view.get(id).is_some() {
-            let refusal = format!(
-                "{name} is in the cluster, so nothing was changed; to remove it, run `phalanx leave` there"
-            );
-            return drop(reply.send(Err(Refusal::Conflict(refusal))));
-        }
-        let address = self.log.lost().find(|(lost, ..)| *lost == id).and_then(|(_, address, _)| address);
-        let member = &self.state.file().member;
-        let mut seeds = member.seeds.iter().chain(&member.remote_seeds);
-        let is_seed = seeds.any(|seed| seed.member_id() == id || Some(seed.address.ip()) == address);
-        let was_lost = self.forget(id);
-        let local = self.state.file().member.id;
-        let peers = self.links.peers().clone();
-        tokio::spawn(async move {
-            let (replies, missing) = peers.ask_view(&view, local, peer_rpc::Forget(id.0)).await;
-            let was_lost = was_lost || replies.iter().any(|(_, was_lost)| *was_lost);
-            let _ = reply.send(lost_members::outcome_of_forgetting(&name, was_lost, is_seed, &missing));
-        });
-    }
-
-    fn rebalance(&self, order: RebalanceOrder, reply: Reply) {
-        let (service, victims) = match rebalance::target(
-            &order,
-            &self.state.effective().services,
-            self.state.file().cluster.owner_site,
-        ) {
-            Ok(target) => target,
-            Err(refusal) => return drop(reply.send(Err(refusal))),
-        };
-        let usable =
-            self.core.planner().usable_of(&service.key()).iter().filter(|backend| backend.weight > 0);
-        let weights = usable.map(|backend| (BackendKey::of(&backend.id), backend.weight)).collect();
-        let target = RebalanceTarget { service: service.key(), protocol: service.protocol, victims, weights };
-        let result = Arc::clone(&self.queries.rebalancer).rebalance(order, target);
-        tokio::spawn(async move { drop(reply.send(result.await)) });
-    }
-
-    fn release_pins(&mut self, order: RebalanceOrder, reply: Reply) {
-        let view = phalanx_membership::ClusterView::from(&**self.core.view());
-        let has_old_member = view.members.iter().any(|member| member.predates(Release::V0_6));
-        let service =
-            match rebalance::pinning_target(&order, &self.state.effective().services, has_old_member) {
-                Ok(service) => service.key(),
-                Err(refusal) => return drop(reply.send(Err(refusal))),
-            };
-        let count =
-            self.core.pin_counts().iter().filter(|((of, _), _)| *of == service).map(|(_, count)| count).sum();
-        let done = rebalance::describe_release(&order, count, &[]);
-        if order.dry_run {
-            return drop(reply.send(Ok(done)));
-        }
-        let timestamp = self.forwarder.timestamp();
-        self.core.release_pins(Instant::now(), &service, timestamp);
-        self.queries.rebalancer.record(&order, &done);
-        let local = self.state.file().member.id;
-        let peers = self.links.peers().clone();
-        tokio::spawn(async move {
-            let (_, missing) = peers.ask_view(&view, local, peer_rpc::ReleasePins(service, timestamp)).await;
-            let _ = reply.send(Ok(rebalance::describe_release(&order, count, &missing)));
-        });
     }
 
     fn actions(&self) -> Actions<'_> {
@@ -180,11 +128,6 @@ impl ControlDriver {
             unreachable_sites: self.queries.sites.unreachable(),
             now: Instant::now(),
         }
-    }
-
-    fn rehearse(&self, rehearsal: Rehearsal, reply: Reply) {
-        let forecast = forecast(Arc::clone(&self.queries.counter), rehearsal);
-        tokio::spawn(async move { drop(reply.send(Ok(Done { changed: Some(false), ..forecast.await }))) });
     }
 
     /// Sets overrides, sends them to all members, and replies when they are in force here and each has answered or
@@ -202,7 +145,7 @@ impl ControlDriver {
         done.changed = Some(requests.iter().any(|request| overrides.is_changed_by(now, request)));
         done.warnings.extend(self.overrides.warn_of_shortened(now, &requests));
         self.overrides.exchange.set(now, wall_ms(), local, requests);
-        let confirmation = Confirmation::new(&self.cluster, local, &self.log);
+        let confirmation = Confirmation::new(&self.cluster, local, &self.roster);
         let request = peer_rpc::Overrides::from(self.overrides.current().to_wire(now));
         let replies = self.links.peers().ask_all(confirmation.members(), request, peer_rpc::Limits::DEFAULT);
         let stored = self.overrides_in_force(now);

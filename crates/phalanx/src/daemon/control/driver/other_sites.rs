@@ -2,22 +2,13 @@
 
 use std::sync::Arc;
 
-use phalanx_config::Config;
 use phalanx_membership::{ClusterView, DirectoryEvent, Event, View};
 
 use crate::daemon::control::ControlDriver;
 use crate::daemon::control::inboxes::Finished;
-use crate::daemon::membership::Command;
 use crate::daemon::peer_rpc;
 
 impl ControlDriver {
-    pub(in crate::daemon::control) fn set_remote_seeds(&self, file: &Config) {
-        if file.has_local_sites() {
-            let seeds = file.member.remote_seeds.iter().map(|seed| seed.address);
-            self.membership.command(Command::RemoteSeeds(seeds.collect()));
-        }
-    }
-
     pub(in crate::daemon::control) fn handle_directory(&mut self, event: DirectoryEvent) {
         match event {
             DirectoryEvent::Members(remote) => {
@@ -26,12 +17,10 @@ impl ControlDriver {
             }
             // A member of this site has the same ID.
             DirectoryEvent::Up(id) | DirectoryEvent::Down(id, _) if self.core.view().get(id).is_some() => {}
-            DirectoryEvent::Up(id) => self.log.handle_member_event(Event::MemberUp(id), &self.cluster),
-            DirectoryEvent::Down(id, reason) => {
-                self.log.handle_member_event(Event::MemberDown { id, reason }, &self.cluster)
-            }
+            DirectoryEvent::Up(id) => self.handle_member_event(Event::MemberUp(id)),
+            DirectoryEvent::Down(id, reason) => self.handle_member_event(Event::MemberDown { id, reason }),
             DirectoryEvent::PushPull(with, state) => {
-                self.ask(vec![with], peer_rpc::DirectoryState(state), Finished::DirectoryState)
+                self.links.ask(vec![with], peer_rpc::DirectoryState(state), Finished::DirectoryState)
             }
         }
     }
@@ -40,7 +29,7 @@ impl ControlDriver {
     pub(in crate::daemon::control) fn update_cluster(&mut self, site: &View) {
         self.cluster = Arc::new(ClusterView::new(site, &self.remote));
         self.links.set_view(&self.cluster, self.state.file().member.id);
-        self.log.set_view(&self.cluster);
+        self.roster.set_view(&self.cluster);
         self.catalog.set_view(Arc::clone(&self.cluster));
         self.advertising.set_remote(&self.cluster);
     }

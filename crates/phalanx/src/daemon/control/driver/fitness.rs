@@ -1,0 +1,61 @@
+//! Has the member judged by what its drivers observe, and puts the verdict in force.
+
+use std::time::Instant;
+
+use phalanx_fitness::{Isolation, Reports};
+
+use crate::daemon::control::ControlDriver;
+use crate::daemon::control::inboxes::Finished;
+use crate::daemon::control::reachability::{Observer, Reachability};
+use crate::daemon::peer_rpc;
+
+impl ControlDriver {
+    /// Judges this member by what it observes and what its `peers` report, and puts the verdict in force.
+    pub(in crate::daemon::control) fn judge_fitness(&mut self, now: Instant, peers: &Reports) {
+        let query = self.observe(|reachability, observer| reachability.judge(now, observer, peers));
+        self.core.set_cut_off(self.reachability.verdict.isolation == Isolation::CutOff);
+        self.state.inputs.own.is_demoted = self.reachability.is_demoted();
+        self.advertising.compare_backends(
+            self.state.file(),
+            self.state.effective(),
+            self.backends.health(),
+            &self.cluster,
+            &self.reachability,
+        );
+        if self.reachability.update_yielded_vips() {
+            self.state.inputs.observations.advance();
+        }
+        match query {
+            Some((members, query)) if query.clients.is_empty() => {
+                self.links.ask(members, peer_rpc::Serves(query.services), Finished::Serves);
+            }
+            Some((members, query)) => {
+                self.links.ask(
+                    members,
+                    peer_rpc::ServesClients(query.services, query.clients),
+                    Finished::Serves,
+                );
+            }
+            None => {}
+        }
+    }
+
+    pub(in crate::daemon::control) fn observe<R>(
+        &mut self,
+        read: impl FnOnce(&mut Reachability, &Observer<'_>) -> R,
+    ) -> R {
+        let observer = Observer {
+            file: self.state.file(),
+            effective: self.state.effective(),
+            core: &self.core,
+            backends: &self.backends,
+            next_hops: &self.next_hops,
+            links: &self.links,
+            advertisements: &self.shared.advertiser.current(),
+            forwarder: &*self.forwarder,
+            bypass: self.forwarder.bypass(),
+            lacks_route_to_peers: self.core.observed().misses_members && self.roster.lacks_route_to_peers(),
+        };
+        read(&mut self.reachability, &observer)
+    }
+}

@@ -1,0 +1,53 @@
+//! Has all members forget a failed one. A member that has started since the failure does not know of it.
+
+use std::sync::Arc;
+
+use phalanx_admin::Refusal;
+use phalanx_config::MemberConfig;
+use phalanx_flow::MemberId;
+use phalanx_membership::ClusterView;
+
+use super::roster::Roster;
+use crate::daemon::operator_request::Reply;
+use crate::daemon::peer_rpc;
+use crate::daemon::peers::Peers;
+use crate::daemon::policy::lost_members::outcome_of_forgetting;
+
+/// An accepted `phalanx forget`.
+pub(super) struct Forgetting {
+    id: MemberId,
+    name: String,
+    is_seed: bool,
+    local: MemberId,
+    view: Arc<ClusterView>,
+}
+
+impl Forgetting {
+    pub(super) fn of(
+        id: MemberId,
+        local: &MemberConfig,
+        view: &Arc<ClusterView>,
+        roster: &Roster,
+    ) -> Result<Self, Refusal> {
+        let name = roster.name_of(id);
+        if view.get(id).is_some() {
+            return Err(Refusal::Conflict(format!(
+                "{name} is in the cluster, so nothing was changed; to remove it, run `phalanx leave` there"
+            )));
+        }
+        let address = roster.address_of(id).filter(|_| roster.is_lost(id));
+        let mut seeds = local.seeds.iter().chain(&local.remote_seeds);
+        let is_seed = seeds.any(|seed| seed.member_id() == id || Some(seed.address.ip()) == address);
+        Ok(Self { id, name, is_seed, local: local.id, view: Arc::clone(view) })
+    }
+
+    /// Replies when the peers have answered or timed out. `was_lost` says whether this member has listed it.
+    pub(super) fn tell_peers(self, was_lost: bool, peers: Peers, reply: Reply) {
+        tokio::spawn(async move {
+            let (replies, missing) =
+                peers.ask_view(&self.view, self.local, peer_rpc::Forget(self.id.0)).await;
+            let was_lost = was_lost || replies.iter().any(|(_, was_lost)| *was_lost);
+            let _ = reply.send(outcome_of_forgetting(&self.name, was_lost, self.is_seed, &missing));
+        });
+    }
+}

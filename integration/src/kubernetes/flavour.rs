@@ -40,7 +40,7 @@ impl Flavour {
     /// Does what the plugin's agent would do on the node with this index.
     pub(super) fn prepare(self, network: &Network, index: usize) {
         let node = &network.nodes[index];
-        let nft = |rules: &str| stdout_of(&node.netns, Command::new("nft").arg(rules));
+        let nft = |rules: &str| crate::nft(&node.netns, rules);
         match self {
             Self::Plain => {}
             Self::K3s => {

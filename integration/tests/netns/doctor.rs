@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use phalanx::lab::netns::Netns;
 use phalanx::lab::network::{Topology, World, WorldOptions};
-use phalanx_integration::{Connection, Site, hosts, ip, program, stdout_of, text, until};
+use phalanx_integration::{Connection, Site, hosts, ip, nft, program, text, until};
 use serde_json::Value;
 
 const TIME_LIMIT: Duration = Duration::from_secs(15);
@@ -86,7 +86,7 @@ impl<'a> Rule<'a> {
     fn add(netns: &'a Netns, family: &str, hook: &str, rule: &str) -> Self {
         let table = format!("table {family} fault_{hook}");
         let script = format!("{table} {{ chain fault {{ type filter hook {hook} priority 0; {rule}; }}; }}");
-        stdout_of(netns, Command::new("nft").arg(script));
+        nft(netns, &script);
         Self(netns, table)
     }
 }
@@ -465,7 +465,7 @@ fn concurrent_and_read_only_requests_share_their_probes() {
     let backend = &site.world.backends[0].netns;
     let _counter = Rule::on(backend, "input", "icmp type echo-request ip length 1500 counter");
     let pings = || {
-        let rules = stdout_of(backend, Command::new("nft").args(["list", "ruleset"]));
+        let rules = nft(backend, "list ruleset");
         rules
             .split("packets ")
             .nth(1)

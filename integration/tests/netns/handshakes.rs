@@ -2,10 +2,9 @@
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
-use phalanx_integration::{FLOWS, SOON, Site, answers, ip, stdout_of, until, within};
+use phalanx_integration::{FLOWS, SOON, Site, answers, ip, nft, until, within};
 use serde_json::{Value, json};
 use socket2::{Domain, Socket, Type};
 
@@ -169,10 +168,7 @@ fn failures_through_one_member_name_that_member() {
     let rules = format!(
         "add table ip t; add chain ip t c {{ type filter hook input priority 0; }}; add rule ip t c ether saddr {mac} ip saddr {SUBNET} drop"
     );
-    site.world
-        .backends
-        .iter()
-        .for_each(|backend| drop(stdout_of(&backend.netns, Command::new("nft").arg(&rules))));
+    site.world.backends.iter().for_each(|backend| drop(nft(&backend.netns, &rules)));
     Clients::new(&site, 2, PATIENT).until(SOON, "the member's path is a problem", || {
         let is_of_member = |one: &Value| {
             one["seen_by"] == json!([2]) && one["detail"].to_string().contains(" through member ")

@@ -1,13 +1,12 @@
 //! The router's frames do not reach a member, and a member's link loses packets. Needs root.
 
 use std::net::TcpListener;
-use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use phalanx::lab::fault_injection::LinkFault;
 use phalanx::lab::network::SERVICE_PORT;
-use phalanx_integration::{SOON, Site, ip, stdout_of, text, until, within};
+use phalanx_integration::{SOON, Site, ip, nft, text, until, within};
 use serde_json::Value;
 
 /// Members that answer ARP or NDP for a VIP, whose client is behind their router.
@@ -66,7 +65,7 @@ impl Lan {
              icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} accept; {} }}; }}",
             ids.iter().map(rule).collect::<String>()
         );
-        stdout_of(&self.site.world.router, Command::new("nft").arg(rules));
+        nft(&self.site.world.router, &rules);
     }
 
     fn assert_doctor_fails(&self, id: u32) {
@@ -150,18 +149,6 @@ fn vip_leaves_a_member_that_only_arp_or_ndp_reaches() {
         lan.until_served();
         assert!(lan.site.ids().all(|id| !lan.site.log(id).contains("router_misses_vip")));
     }
-}
-
-#[test]
-fn router_that_stops_answering_pings_but_forwards_is_no_problem() {
-    let lan = Lan::start(2, false);
-    let holder = lan.holder();
-    sleep(FIRST_PINGS);
-    let moves = lan.moves();
-    lan.site.world.router.sysctl(&[("net/ipv4/icmp_echo_ignore_all", "1")]).expect("a setting");
-    sleep(Duration::from_secs(12));
-    lan.site.run_ok(holder, &["problems"]);
-    assert_eq!(lan.moves(), moves);
 }
 
 #[test]

@@ -1,12 +1,12 @@
 //! What the members do to the other hosts and the switches of their LAN. Needs root.
 
 use std::net::IpAddr;
-use std::process::{Command, Output};
+use std::process::Output;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use phalanx::lab::network::{Host, INTERFACE};
-use phalanx_integration::{Site, ip, stdout_of, text, until};
+use phalanx_integration::{Site, ip, nft, text, until};
 use phalanx_netlink::{EthernetSocket, Mac};
 
 const VIP: &str = "10.0.1.200";
@@ -189,7 +189,7 @@ fn assert_one_member_holds_all_addresses(ids: &[u32], rules: &str) {
     until("the members share the addresses", is_shared);
     let nft = |rules: &str| {
         for id in ids {
-            stdout_of(&site.host(*id).netns, Command::new("nft").arg(rules));
+            nft(&site.host(*id).netns, &rules);
         }
     };
     nft(rules);

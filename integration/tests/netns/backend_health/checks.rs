@@ -50,7 +50,7 @@ fn firewall_that_rejects_with_rst_fails_no_check() {
             });
         }
         let netns = site.host(1).netns.clone();
-        let nft = |command: &str| stdout_of(&netns, Command::new("nft").arg(command));
+        let nft = |command: &str| phalanx_integration::nft(&netns, command);
         site.start(&site.service(
             "web",
             80,

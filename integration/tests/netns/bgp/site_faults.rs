@@ -1,13 +1,12 @@
 //! What a site stops advertising when it cannot serve something, and when it is drained.
 
 use std::net::IpAddr;
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
 use phalanx_integration::bgp_router::{BgpRouter, Neighbour};
-use phalanx_integration::{SOON, Site, stdout_of, text, until};
+use phalanx_integration::{SOON, Site, nft, text, until};
 
 use super::{GATEWAY, VIP};
 
@@ -58,11 +57,11 @@ fn block(site: &Site, backend: usize, selector: &str) {
     let rules = format!(
         "add table ip t; add chain ip t c {{ type filter hook input priority 0; }}; add rule ip t c {selector} tcp dport 81 drop"
     );
-    stdout_of(&site.world.backends[backend].netns, Command::new("nft").arg(rules));
+    nft(&site.world.backends[backend].netns, &rules);
 }
 
 fn unblock(site: &Site, backend: usize) {
-    stdout_of(&site.world.backends[backend].netns, Command::new("nft").arg("delete table ip t"));
+    nft(&site.world.backends[backend].netns, "delete table ip t");
 }
 
 fn site_withdraws_only_the_vip_that_it_cannot_serve(is_entry: bool) {

@@ -3,7 +3,7 @@
 use std::os::fd::AsFd as _;
 use std::process::Command;
 
-use phalanx_integration::{ip, nft, stdout_of};
+use phalanx_integration::{ip, nft};
 use phalanx_netlink::Veth;
 
 use super::*;
@@ -134,9 +134,7 @@ fn containers_reach_only_the_active_server() {
 fn published_port_leads_only_to_the_active_machines_container() {
     const PUBLISHED: u16 = 8081;
     let mut pair = Pair::new();
-    let has_table = |pair: &Pair, id| {
-        stdout_of(pair.host(id), Command::new("nft").arg("list tables")).contains("phalanx-6081")
-    };
+    let has_table = |pair: &Pair, id| nft(pair.host(id), "list tables").contains("phalanx-6081");
     pair.start(&services("active = \"one\"\npriority = { lb1 = 150, lb2 = 100 }"));
     pair.until_held_by(1);
     until("member 2 is on standby", || ip(pair.host(2), "rule").contains("proto 80"));

@@ -1,11 +1,10 @@
 //! What the old director's host did besides balancing: source NAT, its own programs, and routing for monitors.
 
 use std::net::{IpAddr, SocketAddr};
-use std::process::Command;
 use std::time::Duration;
 
 use phalanx::lab::netns::Netns;
-use phalanx_integration::{SOON, until};
+use phalanx_integration::{SOON, nft, until};
 
 use super::echo::{Connection, Server, pattern};
 use super::network::{FAMILIES, Family, ip};
@@ -33,13 +32,12 @@ fn rules(site: &NatSite, id: u32) -> usize {
     ["-4", "-6"].map(list).concat().lines().count()
 }
 
-fn nft(site: &NatSite, chain: &str, rule: &str) {
+fn add_rule_to_members(site: &NatSite, chain: &str, rule: &str) {
     let script = format!(
         "add table inet t; add chain inet t c {{ type {chain} priority 100; }}; add rule inet t c {rule}"
     );
     for member in &site.network.members {
-        let output = member.enter(|| Command::new("nft").arg(&script).output()).unwrap().unwrap();
-        assert!(output.status.success(), "{output:?}");
+        nft(member, &script);
     }
 }
 
@@ -63,7 +61,7 @@ const fn nft_family(family: Family) -> &'static str {
 #[test]
 fn replies_are_not_masqueraded() {
     let site = on_a_lan();
-    nft(&site, "nat hook postrouting", "oifname eth0 masquerade");
+    add_rule_to_members(&site, "nat hook postrouting", "oifname eth0 masquerade");
     for family in FAMILIES {
         let holder = site.holder(family);
         for backend in web_backends(family) {
@@ -103,7 +101,7 @@ fn backends_go_out_with_the_vip() {
         site.holder(family);
         let name = nft_family(family);
         let vip = family.vip();
-        nft(
+        add_rule_to_members(
             &site,
             "nat hook postrouting",
             &format!("{name} saddr {} oifname eth0 snat {name} to {vip}", family.subnet(2)),
@@ -152,12 +150,14 @@ fn programs_keep_the_other_ports_of_a_vip() {
         let host = &site.network.members[holder as usize - 1];
         let program = SocketAddr::new(family.vip(), 22);
         // Without the rules, the members would pass this datagram back and forth until its TTL expires.
-        nft(&site, "filter hook forward", &format!("{} daddr {} counter", nft_family(family), family.vip()));
+        add_rule_to_members(
+            &site,
+            "filter hook forward",
+            &format!("{} daddr {} counter", nft_family(family), family.vip()),
+        );
         udp_socket(client, family.client(), 0).send_to(b"stray", program).unwrap();
         assert!(client.connect(program, REFUSAL).is_err());
-        let counters =
-            host.enter(|| Command::new("nft").args(["list", "ruleset"]).output()).unwrap().unwrap();
-        let counters = String::from_utf8(counters.stdout).unwrap();
+        let counters = nft(host, "list ruleset");
         assert!(counters.contains(&format!("{} counter packets 0 ", family.vip())), "{counters}");
 
         host.sysctl(&[("net/ipv4/conf/all/arp_ignore", "1")]).unwrap();

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use phalanx::lab::netns::Netns;
 use phalanx::lab::network::World;
 use phalanx::lab::{Lab, LabOptions};
-use phalanx_integration::{assert_lossless, run_lab, stdout_of, until};
+use phalanx_integration::{assert_lossless, nft, run_lab, stdout_of, until};
 use phalanx_netlink::{NextHop, Route};
 
 const PAGE: &str = include_str!("../../../../docs/set-up/sites.md");
@@ -91,7 +91,7 @@ impl Counters {
                 }}
             }}"
         );
-        stdout_of(router, Command::new("nft").arg(rules));
+        nft(router, &rules);
         Self(router.try_clone().expect("the router's namespace"))
     }
 

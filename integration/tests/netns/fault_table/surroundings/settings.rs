@@ -75,6 +75,8 @@ impl Surrounding {
                 // With timestamps, recent kernels reject their own proxy's ACK, and the server's greeting waits for a second.
                 let proxy = "ct state invalid,untracked synproxy mss 1460 wscale 7 sack-perm";
                 self.track_strictly(server, &format!("tcp dport {PORT} {proxy}; ct state invalid drop"));
+                // As the manual says. The proxy accepts no connection whose addresses and ports it still tracks.
+                server.sysctl(&[("net/netfilter/nf_conntrack_tcp_timeout_time_wait", "1")]).unwrap();
             }
             Self::SynCookies => server.sysctl(&[("net/ipv4/tcp_syncookies", "2")]).unwrap(),
             Self::NoTimestamps => server.sysctl(&[("net/ipv4/tcp_timestamps", "0")]).unwrap(),

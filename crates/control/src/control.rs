@@ -525,6 +525,9 @@ impl Control {
             view.members.iter().map(|member| (member.id, self.planner.rows.slot_of(member.id))).collect();
         self.events.push_back(Event::Slots(slots));
         self.update_replicator_view(now);
+        if resumed.is_some() && self.planner.has_sources() {
+            self.source_nat.probes.handle_restart(now, self.forwarder.timestamp());
+        }
         if let Some(change) = change {
             self.switch(now, &change, planned_before.as_deref());
             self.scans.probes.rescan();

@@ -149,3 +149,26 @@ impl ClusterSigns {
         expiries.chain(self.waiting_seeds.values_mut()).for_each(|until| *until += by);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "virtual time needs an arbitrary starting instant")]
+    fn greeting_is_no_sign_once_its_sender_has_restarted() {
+        let now = Instant::now();
+        let [first, second] = [1, 2].map(|host| SocketAddr::from(([10, 0, 0, host], 7946)));
+        let mut signs = ClusterSigns::default();
+        signs.record_greeting(now, first, MemberState::Active);
+        signs.record_greeting(now, second, MemberState::Active);
+        signs.record_greeting(now, first, MemberState::Leaving);
+        signs.record_greeting(now, second, MemberState::Joining);
+        assert!(signs.current(now).eq([&Sign::Greeting(first)]));
+
+        signs.record(now, Sign::Greeting(second));
+        signs.record_greeting(now, first, MemberState::Joining);
+        signs.record_greeting(now, second, MemberState::Joining);
+        assert!(signs.current(now).eq([&Sign::Greeting(second)]), "a refusal stays");
+    }
+}

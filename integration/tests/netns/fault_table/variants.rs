@@ -82,6 +82,31 @@ fn restart_of_the_only_member_keeps_its_connections_or_counts_them() {
     }
 }
 
+/// The first member returns while the second, which alone has the records, is still down.
+#[test]
+fn overlapping_restarts_break_connections_only_without_the_stored_successors() {
+    for has_successors in [true, false] {
+        let mut site = Site::start(Recipe::Pair);
+        site.stop(1);
+        site.until_settled();
+        let connections = Idle::open(&site.network.client, site.recipe.vip(), 8);
+        site.stop(2);
+        if !has_successors {
+            std::fs::remove_file(site.daemons.member(1).state_dir().join("successors")).unwrap();
+        }
+        site.spawn(1);
+        if has_successors {
+            // Longer than a member takes to start alone.
+            sleep(Duration::from_secs(14));
+            assert!(!is_served(&site));
+            site.spawn(2);
+        }
+        until("clients are served", || is_served(&site));
+        let broken = connections.count_broken();
+        assert_eq!(broken == 0, has_successors && forwarder().is_in_kernel(), "{broken} broke");
+    }
+}
+
 #[test]
 fn member_whose_lan_address_comes_late_exits_and_restarts_with_it() {
     let mut site = Site::start(Recipe::Pair);

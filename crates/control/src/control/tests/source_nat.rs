@@ -492,6 +492,8 @@ fn survivor_asks_the_server_about_the_newest_connections_of_a_lost_owner() {
         cluster.open_translated(3, flows[0]);
         cluster.pass(CLOSED_UNSEEN_WITHIN + TICK);
         let reply = cluster.open_translated(3, flows[1]);
+        // In a rolling restart, the owner may be about to probe it for the previous member's leave.
+        cluster.pass(TIME_WAIT - TICK);
         cluster.members.remove(&3);
         cluster.cut = vec![(1, 3), (2, 3)];
         cluster.see(&[1, 2], &[], 2, None);
@@ -521,6 +523,27 @@ fn new_owner_asks_the_server_about_the_newest_connections_after_a_join() {
     cluster.set_next_hops();
     cluster.pass(TIME_WAIT + 2 * TICK);
     assert_eq!([1, 2, 3].map(|id| cluster.members[&id].0.counters().server_probes.sent), [0, 0, 1]);
+}
+
+#[test]
+fn restarted_owner_asks_the_server_once_about_its_newest_connections() {
+    let mut cluster = Cluster::of_three(&[patient_service()]);
+    let flow = (0..u16::MAX).find(|n| cluster.holders(*n) == [1, 2]).expect("a flow");
+    cluster.pass(CLOSED_UNSEEN_WITHIN);
+    cluster.open_translated(1, flow);
+    let view = View::clone(cluster.members[&1].0.view());
+    // Two changes in quick succession share one probe.
+    for _ in 0..2 {
+        for member in &view.members {
+            let (control, forwarder) = cluster.members.remove(&member.id.0).expect("a member");
+            cluster.members.insert(member.id.0, (control.resumed(member.boot), forwarder));
+        }
+        cluster.show(view.clone());
+        cluster.pass(TICK);
+    }
+    cluster.set_next_hops();
+    cluster.pass(TIME_WAIT + 2 * TICK);
+    assert_eq!([1, 2, 3].map(|id| cluster.members[&id].0.counters().server_probes.sent), [1, 0, 0]);
 }
 
 #[test]

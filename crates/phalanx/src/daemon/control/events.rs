@@ -372,7 +372,7 @@ impl EventLog {
                 let reason = match cause {
                     phalanx_control::Discard::OtherRows => "other members hold their rows",
                     phalanx_control::Discard::LaterBoot => "this member has run without them since",
-                    _ => "their connections had ended when this member was paused or cut off",
+                    _ => "their connections had ended when this member stopped, paused or was cut off",
                 };
                 tracing::info!(records, reason, "records discarded");
             }

@@ -125,6 +125,22 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "phalanx-policy",
+        &[
+            "phalanx-admin",
+            "phalanx-advertise",
+            "phalanx-config",
+            "phalanx-control",
+            "phalanx-fitness",
+            "phalanx-flow",
+            "phalanx-forwarder",
+            "phalanx-health",
+            "phalanx-membership",
+            "phalanx-services",
+            "phalanx-status",
+        ],
+    ),
+    (
         "phalanx",
         &[
             "phalanx-fitness",
@@ -146,6 +162,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "phalanx-lab",
             "phalanx-membership",
             "phalanx-netlink",
+            "phalanx-policy",
             "phalanx-replication",
             "phalanx-services",
             "phalanx-status",

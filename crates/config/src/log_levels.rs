@@ -32,7 +32,7 @@ const LEVELS: [(&str, &str); 14] = [
 ];
 
 /// The crates in this program that log, by their target names.
-const CRATES: [&str; 46] = [
+const CRATES: [&str; 47] = [
     "aya",
     "aya_obj",
     "h2",
@@ -63,6 +63,7 @@ const CRATES: [&str; 46] = [
     "phalanx_kubernetes",
     "phalanx_membership",
     "phalanx_netlink",
+    "phalanx_policy",
     // The name of `phalanx_replication` in version 0.1. Filters that use it remain valid.
     "phalanx_rebalancer",
     "phalanx_replication",
@@ -125,6 +126,7 @@ const MOVED: &[(&str, &str)] = &[
     ("phalanx::daemon::next_hops", "phalanx_host::next_hops"),
     ("phalanx::daemon::notices", "phalanx_status::notices"),
     ("phalanx::daemon::path_mtu", "phalanx_host::path_mtu"),
+    ("phalanx::daemon::policy", "phalanx_policy"),
     ("phalanx::daemon::rawsock", "phalanx::daemon::forwarder::rawsock"),
     ("phalanx::daemon::routes", "phalanx_advertise::routes"),
     ("phalanx::daemon::xdp", "phalanx::daemon::forwarder::xdp"),

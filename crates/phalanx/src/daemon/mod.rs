@@ -20,7 +20,6 @@ mod operator_request;
 mod panics;
 mod peer_rpc;
 pub mod peers;
-mod policy;
 mod reconcile;
 mod reloader;
 mod restart_checkpoint;
@@ -39,6 +38,7 @@ use anyhow::Context as _;
 use phalanx_config::Config;
 use phalanx_control::Planner;
 use phalanx_host::drop_after_leave;
+use phalanx_policy as policy;
 use phalanx_services::{KubernetesServices, StateDirectory};
 use phalanx_status::Problems;
 

@@ -3,13 +3,14 @@
 //! Only a site's own members know its row table, its LAN and the health of the backends that only it uses.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use phalanx_admin::{Done, Explain, Order, RebalanceOrder, ServiceStatus};
+use phalanx_admin::{Order, RebalanceOrder};
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_membership::{ClusterView, MemberState};
+pub(super) use phalanx_policy::site_replies::{Description, MemberShare, SiteReply};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
@@ -30,31 +31,6 @@ pub(super) enum SiteRequest {
     Rebalance(RebalanceOrder),
     /// Probes the new addresses of the services in this TOML document.
     CheckAddresses(String),
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) enum SiteReply {
-    Described(Description),
-    Explained(Box<Explain>),
-    Done(Box<Done>),
-    Refused(String),
-    NeedsForce { reason: String, message: String },
-    Addresses { conflicts: Vec<String>, warnings: Vec<String> },
-}
-
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Description {
-    pub(super) members: Vec<MemberShare>,
-    pub(super) services: Vec<ServiceStatus>,
-}
-
-/// What a member does for its site.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct MemberShare {
-    pub(super) id: u32,
-    pub(super) rows_owned: u32,
-    pub(super) rows_backed_up: u32,
-    pub(super) answers_for: Vec<IpAddr>,
 }
 
 impl Peers {

@@ -226,7 +226,7 @@ pub(super) fn loss_risks(status: &Status, local: MemberId) -> Vec<String> {
     }
     // A second server would never pass, and a restart of the daemon leaves the primary running.
     let services = status.services.iter().filter(|service| !service.is_primary_only());
-    let served = super::control::member_servers::served_only_by(local, services, &status.health);
+    let served = super::policy::server_roles::served_only_by(local, services, &status.health);
     reasons
         .extend(served.map(|service| format!("no other member has a usable server for service {service}")));
     reasons.extend(replication_risks(status));

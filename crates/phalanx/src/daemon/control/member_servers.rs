@@ -319,21 +319,6 @@ impl Presence {
     }
 }
 
-/// Returns the name of a service for which only the server of member `id` takes new connections.
-pub(in crate::daemon) fn served_only_by<'a>(
-    id: MemberId,
-    services: impl IntoIterator<Item = &'a ServiceSpec>,
-    health: &HealthTable,
-) -> Option<&'a str> {
-    let service = services.into_iter().filter(|service| service.on_members.is_some()).find(|service| {
-        let usable = service.backends.iter().filter(|server| {
-            server.effective_weight() > 0 && health.is_usable(service.key(), service.backend_id(server))
-        });
-        usable.map(|server| server.member).eq([Some(id)])
-    })?;
-    Some(&service.name)
-}
-
 fn has_joined(file: &Config, view: &View) -> bool {
     view.get(file.member.id).is_some_and(|own| own.state != MemberState::Joining)
 }

@@ -241,20 +241,6 @@ impl Source {
     }
 }
 
-impl Description {
-    /// Gives the members of other sites their rows and VIPs.
-    pub(super) fn complete(&self, mut list: Members) -> Members {
-        for member in &mut list.members {
-            if let Some(share) = self.members.iter().find(|share| share.id == member.id) {
-                member.rows_owned = share.rows_owned;
-                member.rows_backed_up = share.rows_backed_up;
-                member.answers_for.clone_from(&share.answers_for);
-            }
-        }
-        list
-    }
-}
-
 impl Status {
     /// Returns the services of which this site lacks some backends, or all.
     fn partly_elsewhere(&self) -> impl Iterator<Item = &ServiceSpec> {

@@ -1,0 +1,543 @@
+//! Validates the drains and weights that an operator requests, and turns them into overrides.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use phalanx_admin::{Done, Order, Refusal};
+use phalanx_advertise::Advertisements;
+use phalanx_config::{MAX_WEIGHT, Protocol, ServiceSpec};
+use phalanx_control::overrides::{
+    Cause, MAX_DURATION, OverrideExchange, OverrideRequest, OverrideValue, Subject, operator,
+};
+use phalanx_flow::MemberId;
+use phalanx_flow::member::Liveness;
+use phalanx_forwarder::BackendKey;
+use phalanx_health::HealthTable;
+use phalanx_membership::{ClusterView, View};
+use phalanx_services::Effective;
+use phalanx_status::named;
+
+use super::name_lookup;
+use super::server_roles::served_only_by;
+
+/// Ends a refusal that `force` overrides.
+pub(super) const FORCE_HINT: &str = "; use --force to proceed anyway";
+
+/// Returns the words for the new connections that a drained backend of these services still gets.
+pub fn drain_exception<'a>(
+    services: impl IntoIterator<Item = &'a ServiceSpec>,
+) -> &'static str {
+    let keeps_clients = services.into_iter().any(|service| service.affinity_timeout.is_some());
+    if keeps_clients { ", except those of its clients within affinity_timeout" } else { "" }
+}
+
+/// What a request names.
+enum Target<'a> {
+    /// One backend of a service, or all of its backends on one address.
+    Backends(&'a ServiceSpec, Vec<BackendKey>),
+    Member(MemberId),
+}
+
+impl Target<'_> {
+    fn subjects(&self) -> Vec<Subject> {
+        match self {
+            Self::Backends(service, keys) => {
+                keys.iter().map(|key| Subject::Backend(service.key(), *key)).collect()
+            }
+            Self::Member(id) => vec![Subject::Member(id.0)],
+        }
+    }
+}
+
+/// The state against which an action is validated.
+pub struct Actions<'a> {
+    pub local: MemberId,
+    pub view: &'a View,
+    pub cluster: Arc<ClusterView>,
+    /// Each site has its own row table.
+    pub has_local_sites: bool,
+    pub effective: &'a Effective,
+    pub exchange: &'a OverrideExchange,
+    pub health: &'a HealthTable,
+    pub unreachable_sites: Vec<String>,
+    pub now: Instant,
+}
+
+impl Actions<'_> {
+    pub fn prepare_drain(
+        &self,
+        order: &Order,
+        vips: &Advertisements,
+    ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+        if let Some(site) = &order.site {
+            return self.prepare_site_drain(order, site, vips);
+        }
+        refuse_if(order.weight.is_some(), "weight", "a drain takes no weight; omit it")?;
+        self.prepare_override(order, OverrideValue::Drain)
+    }
+
+    pub fn prepare_weight(
+        &self,
+        order: &Order,
+    ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+        refuse_if(order.deadline_ms.is_some(), "deadline_ms", "only a drain takes a deadline; omit it")?;
+        refuse_if(
+            order.site.is_some(),
+            "site",
+            "a site has no weight; drain it, or give each member a weight",
+        )?;
+        refuse_if(order.dry_run, "dry_run", "only a drain has a dry run; omit it")?;
+        let weight = order.weight.filter(|weight| *weight <= MAX_WEIGHT).ok_or_else(|| {
+            Refusal::Invalid(
+                "weight",
+                format!("the weight must be from 0 to {MAX_WEIGHT} (the default is 100)"),
+            )
+        })?;
+        self.prepare_override(order, OverrideValue::Weight(weight))
+    }
+
+    fn prepare_override(
+        &self,
+        order: &Order,
+        value: OverrideValue,
+    ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+        let (lasts, deadline) = (time(order.for_ms, "for_ms")?, time(order.deadline_ms, "deadline_ms")?);
+        let is_late = lasts.zip(deadline).is_some_and(|(lasts, deadline)| deadline >= lasts);
+        refuse_if(
+            is_late,
+            "deadline_ms",
+            "the drain would expire before its deadline; use a longer duration or an earlier deadline",
+        )?;
+        let (targets, mut requests, mut done) = (self.targets(order)?, Vec::new(), Done::default());
+        for target in &targets {
+            let (sentence, warning) = self.validate(order, target, value, (lasts, deadline))?;
+            done.done = sentence;
+            done.warnings.extend(warning);
+            let request = |subject| OverrideRequest {
+                subject,
+                value,
+                author: operator(&order.author),
+                lasts,
+                deadline,
+            };
+            requests.extend(target.subjects().into_iter().map(request));
+        }
+        if let (Some(host), [_, _, ..]) = (&order.host, &targets[..]) {
+            let services = targets.len();
+            done.done = match value {
+                OverrideValue::Weight(weight) if weight > 0 => {
+                    format!("host {host} now has weight {weight} in {services} services")
+                }
+                _ => {
+                    let until = deadline
+                        .map(|time| format!(" for {}", humantime::format_duration(time)))
+                        .unwrap_or_default();
+                    let except = drain_exception(targets.iter().filter_map(|target| match target {
+                        Target::Backends(service, _) => Some(*service),
+                        Target::Member(_) => None,
+                    }));
+                    format!(
+                        "host {host} is draining in {services} services: no member sends it new connections{except}; existing ones continue{until}"
+                    )
+                }
+            };
+        }
+        if let Some(time) = lasts {
+            done.done += &format!("; the override expires in {}", humantime::format_duration(time));
+        }
+        done.warnings = phalanx_config::first(done.warnings.into_iter());
+        Ok((requests, done))
+    }
+
+    /// Refuses an override of one target, or returns the sentence that describes it and a warning.
+    fn validate(
+        &self,
+        order: &Order,
+        target: &Target<'_>,
+        value: OverrideValue,
+        (lasts, deadline): (Option<Duration>, Option<Duration>),
+    ) -> Result<(String, Option<String>), Refusal> {
+        let takes_none = matches!(value, OverrideValue::Drain | OverrideValue::Weight(0));
+        let done = match target {
+            Target::Member(id) => {
+                let has_server =
+                    self.effective.services.iter().any(|service| service.server_of(*id).is_some());
+                refuse_if(
+                    deadline.is_some() && !has_server,
+                    "deadline_ms",
+                    "a member drain takes no deadline, because its connections move to other members and are not reset; omit it",
+                )?;
+                if takes_none && !order.force {
+                    self.refuse_last_member(*id)?;
+                }
+                let name = self.name_of(*id);
+                match value {
+                    OverrideValue::Weight(weight) if weight > 0 => {
+                        format!(
+                            "{name} now has weight {weight}; it takes effect once flows have been transferred"
+                        )
+                    }
+                    _ if has_server => {
+                        let until = deadline.map(|time| format!(" for {}", humantime::format_duration(time)));
+                        format!(
+                            "{name} is draining: its VIPs are moving to other members, and its server gets no new \
+                             connections{}; existing ones continue{}",
+                            drain_exception(
+                                self.effective
+                                    .services
+                                    .iter()
+                                    .filter(|service| service.server_of(*id).is_some())
+                            ),
+                            until.unwrap_or_default()
+                        )
+                    }
+                    _ => format!("{name} is draining: its connections are moving to other members"),
+                }
+            }
+            Target::Backends(service, backends) => {
+                if takes_none && !order.force {
+                    self.refuse_last_backend(service, backends)?;
+                }
+                let has_failed = |backend: &&BackendKey| {
+                    let set =
+                        self.exchange.overrides().get(self.now, &Subject::Backend(service.key(), **backend));
+                    set.is_some_and(|set| set.cause() == Some(Cause::Failure))
+                };
+                // An override that expires would return the backend too.
+                if let Some(backend) = backends
+                    .iter()
+                    .find(has_failed)
+                    .filter(|_| (!takes_none || lasts.is_some()) && !order.force)
+                {
+                    let reason = format!(
+                        "backend {backend} of service {} has failed, and stays drained because on_recovery is \"manual\"; nothing \
+                         was changed; run `phalanx undrain` first",
+                        service.name
+                    );
+                    return Err(Refusal::forcible(reason, ", or use --force"));
+                }
+                let name = match backends[..] {
+                    [backend] => {
+                        self.exchange.overrides().describe(&Subject::Backend(service.key(), backend))
+                    }
+                    _ => format!("each of the backends {} of service {}", names(backends), service.name),
+                };
+                match value {
+                    OverrideValue::Weight(weight) if weight > 0 => {
+                        format!("{name} now has weight {weight} on all members")
+                    }
+                    _ => {
+                        let deadline_effect = deadline_effect(service.protocol);
+                        let then = deadline.map(|time| {
+                            format!(" for {}, and then {deadline_effect}", humantime::format_duration(time))
+                        });
+                        format!(
+                            "{name} is draining: no member sends it new connections{}; existing ones continue{}",
+                            drain_exception([*service]),
+                            then.unwrap_or_default()
+                        )
+                    }
+                }
+            }
+        };
+        let warning = match target {
+            _ if !takes_none => None,
+            Target::Member(id) => self.warn_of_single_owner(*id),
+            Target::Backends(service, backends) => self
+                .warn_of_spares(service, backends)
+                .or_else(|| self.warn_of_remote_backends(service, backends)),
+        };
+        Ok((done, warning))
+    }
+
+    pub fn prepare_undrain(
+        &self,
+        order: &Order,
+    ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+        if let Some(site) = &order.site {
+            return self.prepare_site_undrain(order, site);
+        }
+        for (is_present, field) in [
+            (order.weight.is_some(), "weight"),
+            (order.deadline_ms.is_some(), "deadline_ms"),
+            (order.for_ms.is_some(), "for_ms"),
+            (order.dry_run, "dry_run"),
+        ] {
+            refuse_if(
+                is_present,
+                field,
+                "undrain only clears an override and does not take this field; omit it",
+            )?;
+        }
+        let now = self.now;
+        let overrides = self.exchange.overrides();
+        let overridden = name_lookup::overridden_subjects(overrides, now, order);
+        let resolved =
+            self.targets(order).map(|targets| targets.iter().flat_map(Target::subjects).collect::<Vec<_>>());
+        let subjects = match resolved {
+            Ok(mut named) if let Some(host) = &order.host => {
+                named.extend(
+                    overridden.into_iter().filter(|subject| !named.contains(subject)).collect::<Vec<_>>(),
+                );
+                return Ok(self.undrain_host(order, host, named));
+            }
+            // Of several backends on one address, those without an override need no change.
+            Ok(named) if named.len() == 1 || overridden.is_empty() => named,
+            Err(refusal) if overridden.is_empty() => return Err(refusal),
+            _ => overridden,
+        };
+        let mut results = Vec::new();
+        for subject in &subjects {
+            let name = name_lookup::describe(overrides, subject);
+            let file = self.effective.configured.value_of(self.local, subject);
+            let is_set = overrides.get(now, subject).is_some();
+            if !is_set && file.as_deref() == Some("drain") {
+                return Err(Refusal::Conflict(format!(
+                    "{name} is drained in its service's definition, not by an override; set drain = false there, and reload or apply it; a Kubernetes node drains until it has a ready pod"
+                )));
+            }
+            if let Some(id) = self.drained_member_of(subject).filter(|_| !is_set) {
+                return Err(Refusal::Conflict(format!(
+                    "{name} is drained with its member; run `phalanx undrain --member {id}`",
+                    id = named(id)
+                )));
+            }
+            let file = file.map(|file| format!(" ({file} on this member)")).unwrap_or_default();
+            let result = if is_set { "override cleared" } else { "no override was set" };
+            results.push(format!("{name}: {result}; its configuration applies{file}"));
+        }
+        Ok((clearing(order, subjects), Done { done: results.join("; "), ..Done::default() }))
+    }
+
+    /// Returns the member whose own server `subject` is, if that member is drained.
+    fn drained_member_of(&self, subject: &Subject) -> Option<MemberId> {
+        let Subject::Backend(key, backend) = subject else { return None };
+        let service = self.effective.services.iter().find(|service| service.key() == *key)?;
+        let id = service.backends.iter().find(|one| one.key() == *backend)?.member?;
+        (self.exchange.overrides().weight_of(self.now, id, 1) == 0).then_some(id)
+    }
+
+    /// Clears the overrides of a host's backends, except those that `on_recovery = "manual"` has set.
+    fn undrain_host(
+        &self,
+        order: &Order,
+        host: &str,
+        mut subjects: Vec<Subject>,
+    ) -> (Vec<OverrideRequest>, Done) {
+        let (now, overrides, mut warnings) = (self.now, self.exchange.overrides(), Vec::new());
+        subjects.retain(|subject| {
+            let Some(set) = overrides.get(now, subject).filter(|set| set.value != OverrideValue::File) else {
+                return false;
+            };
+            let has_failed = set.cause() == Some(Cause::Failure);
+            warnings.extend(has_failed.then(|| {
+                let (name, arguments) =
+                    (overrides.describe(subject), name_lookup::arguments(overrides, subject));
+                format!("{name} has failed, and stays drained until `phalanx undrain {arguments}`")
+            }));
+            !has_failed
+        });
+        let done = format!(
+            "host {host}: {} cleared; its configured weights apply",
+            phalanx_config::counted(subjects.len(), "override", "overrides")
+        );
+        (
+            clearing(order, subjects),
+            Done { done, warnings: phalanx_config::first(warnings.into_iter()), ..Done::default() },
+        )
+    }
+
+    /// Names a member of the view, with its address.
+    pub(super) fn name_of(&self, id: MemberId) -> String {
+        name_lookup::describe_member(id, self.cluster.get(id).map(|member| member.address.ip()))
+    }
+
+    /// Resolves what a request names. Only a host has several targets, one for each of its services.
+    fn targets(&self, order: &Order) -> Result<Vec<Target<'_>>, Refusal> {
+        let Some(host) = &order.host else { return Ok(vec![self.target(order)?]) };
+        let has_other = order.backend.is_some() || order.service.is_some() || order.member.is_some();
+        refuse_if(
+            has_other,
+            "host",
+            "a host stands for its backends in all services; omit the backend, service and member",
+        )?;
+        let found = name_lookup::host(&self.effective.services, host)?;
+        Ok(found.into_iter().map(|(service, backends)| Target::Backends(service, backends)).collect())
+    }
+
+    /// Resolves the backends or the member that a request names.
+    fn target(&self, order: &Order) -> Result<Target<'_>, Refusal> {
+        match (order.member, &order.backend) {
+            (Some(id), None) if order.service.is_none() => {
+                let member = name_lookup::member(&self.cluster, id)?;
+                if self.exchange.is_unsupported_by(member.id) {
+                    return Err(Refusal::Conflict(format!(
+                        "{} runs version {}, which does not support overrides; set member.weight in its configuration file and reload",
+                        self.name_of(member.id),
+                        member.metadata.version
+                    )));
+                }
+                Ok(Target::Member(member.id))
+            }
+            (None, Some(backend)) => {
+                let (service, backends) =
+                    name_lookup::backends(&self.effective.services, order.service.as_deref(), backend)
+                        .map_err(|refusal| name_lookup::suggest_member(refusal, &self.cluster, backend))?;
+                Ok(Target::Backends(service, backends))
+            }
+            _ => Err(Refusal::Invalid("backend", "specify either a backend or a member".to_owned())),
+        }
+    }
+
+    /// Refuses to drain the last usable backends of a service.
+    fn refuse_last_backend(&self, service: &ServiceSpec, backends: &[BackendKey]) -> Result<(), Refusal> {
+        // The backends of other sites are no substitute if this site cannot use them.
+        let share = self.effective.configured.own_share(service);
+        let share = share.filter(|share| share.backends.iter().any(|one| backends.contains(&one.key())));
+        let service = share.as_ref().unwrap_or(service);
+        let has_other = |healthy: bool| {
+            service.backends.iter().any(|one| {
+                let is_healthy = self.health.is_usable(service.key(), service.backend_id(one));
+                !backends.contains(&one.key()) && one.effective_weight() > 0 && (is_healthy || !healthy)
+            })
+        };
+        let why = match (has_other(true), has_other(false)) {
+            (true, _) => return Ok(()),
+            (false, true) => "the others are unhealthy or not checked yet",
+            (false, false) => "no other backend accepts new connections",
+        };
+        let are_last =
+            if backends.len() == 1 { "is the last usable backend" } else { "are the last usable backends" };
+        Err(Refusal::forcible(
+            format!(
+                "{} {are_last} of service {} ({why}), so nothing was changed",
+                names(backends),
+                service.name
+            ),
+            FORCE_HINT,
+        ))
+    }
+
+    /// Returns a warning if draining `backends` sends the service's new connections to its spares.
+    fn warn_of_spares(&self, service: &ServiceSpec, backends: &[BackendKey]) -> Option<String> {
+        // A standby is there to take over.
+        if service.on_members.is_some() {
+            return None;
+        }
+        let mut drained = service.clone();
+        drained.backends.retain(|backend| !backends.contains(&backend.key()));
+        (self.health.usable(&drained).fallback.spares && !self.health.uses_spares(service.key())).then(|| {
+            format!(
+                "service {} has no other usable regular backend, so its new connections go to its spares",
+                service.name
+            )
+        })
+    }
+
+    /// Returns a warning if draining `backends` makes their site depend on the WAN.
+    fn warn_of_remote_backends(&self, service: &ServiceSpec, backends: &[BackendKey]) -> Option<String> {
+        let site = &service.backends.iter().find(|backend| backends.contains(&backend.key()))?.site;
+        if !self.has_local_sites || !service.is_at(site) || service.keeps_backends_to_their_site() {
+            return None;
+        }
+        let mut drained = service.clone();
+        for backend in &mut drained.backends {
+            backend.drain |= backends.contains(&backend.key());
+        }
+        let is_remote = |service| self.health.uses_remote_backends(service, site);
+        (is_remote(&drained) && !is_remote(service)).then(|| {
+            format!(
+                "service {} has too few usable backends left at site {site}, so its new connections there cross the WAN",
+                service.name
+            )
+        })
+    }
+
+    /// Returns the live members that would own connections without member `id`.
+    fn owners_without(&self, id: MemberId) -> Vec<MemberId> {
+        let now = self.now;
+        let overrides = self.exchange.overrides();
+        let neighbours = self.cluster.site_view_of(id);
+        let others = neighbours.pending_ranked().filter(|(member, weight)| {
+            // A member that was just drained may not have gossiped its new weight yet.
+            member.id != id
+                && member.liveness == Liveness::Alive
+                && overrides.weight_of(now, member.id, *weight) > 0
+                && (self.has_local_sites || !overrides.is_site_drained(now, &member.metadata.site))
+        });
+        others.map(|(member, _)| member.id).collect()
+    }
+
+    /// Returns a warning if draining member `id` leaves connections without a backup.
+    fn warn_of_single_owner(&self, id: MemberId) -> Option<String> {
+        let [last] = self.owners_without(id)[..] else { return None };
+        Some(format!(
+            "only {} owns connections now, so they have no backup and can break if it fails; \
+             `phalanx undrain --member {id}` restores the backups",
+            self.name_of(last),
+            id = named(id)
+        ))
+    }
+
+    /// Refuses to take out the member that has the last usable server of a service.
+    pub(super) fn refuse_last_server(&self, id: MemberId) -> Result<(), Refusal> {
+        let Some(service) = served_only_by(id, self.effective.services.iter(), self.health) else {
+            return Ok(());
+        };
+        let name = self.name_of(id);
+        let reason =
+            format!("{name} has the last usable server of service {service}, so nothing was changed");
+        Err(Refusal::forcible(reason, FORCE_HINT))
+    }
+
+    /// Refuses to drain the last member that owns connections.
+    fn refuse_last_member(&self, id: MemberId) -> Result<(), Refusal> {
+        self.refuse_last_server(id)?;
+        if !self.owners_without(id).is_empty() {
+            return Ok(());
+        }
+        Err(Refusal::forcible(
+            format!("{} is the last member that owns connections, so nothing was changed", self.name_of(id)),
+            FORCE_HINT,
+        ))
+    }
+}
+
+/// Returns the requests that clear the overrides of `subjects`.
+fn clearing(order: &Order, subjects: Vec<Subject>) -> Vec<OverrideRequest> {
+    let request = |subject| OverrideRequest {
+        subject,
+        value: OverrideValue::File,
+        author: operator(&order.author),
+        lasts: None,
+        deadline: None,
+    };
+    subjects.into_iter().map(request).collect()
+}
+
+fn names(backends: &[BackendKey]) -> String {
+    name_lookup::list(&backends.iter().map(BackendKey::to_string).collect::<Vec<_>>())
+}
+
+pub(super) fn refuse_if(condition: bool, field: &'static str, message: &str) -> Result<(), Refusal> {
+    if condition { Err(Refusal::Invalid(field, message.to_owned())) } else { Ok(()) }
+}
+
+/// Validates a duration from a request.
+pub(super) fn time(ms: Option<u64>, field: &'static str) -> Result<Option<Duration>, Refusal> {
+    let time = ms.map(Duration::from_millis);
+    refuse_if(
+        time.is_some_and(|time| time.is_zero() || time > MAX_DURATION),
+        field,
+        "the duration must be greater than zero and at most one year",
+    )?;
+    Ok(time)
+}
+
+/// Describes what happens to a backend's connections at its drain deadline.
+const fn deadline_effect(protocol: Protocol) -> &'static str {
+    match protocol {
+        Protocol::Tcp => "are reset",
+        Protocol::Udp => "move to other backends",
+    }
+}

@@ -1,0 +1,162 @@
+//! Validates the blocks that an operator sets and clears, and turns them into overrides.
+
+use ipnet::IpNet;
+use phalanx_admin::{BlockOrder, Done, Refusal};
+use phalanx_config::{ServiceSpec, first, parse_source};
+use phalanx_control::overrides::{MAX_BLOCKS, OverrideRequest, OverrideValue, Subject, operator};
+use phalanx_forwarder::Block;
+use phalanx_membership::Release;
+
+use super::actions::{Actions, FORCE_HINT, refuse_if, time};
+use super::name_lookup;
+
+/// The shortest prefixes that need no `force`. No single network is allocated a shorter one.
+const SHORTEST_IPV4: u8 = 8;
+const SHORTEST_IPV6: u8 = 16;
+
+impl Actions<'_> {
+    pub fn prepare_block(
+        &self,
+        order: &BlockOrder,
+    ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+        let (prefix, lasts) = (prefix(order)?, time(order.for_ms, "for_ms")?);
+        let service = order
+            .service
+            .as_ref()
+            .map(|name| name_lookup::service(&self.effective.services, name))
+            .transpose()?;
+        if let Some(service) = service.filter(|service| service.address.is_ipv4() != prefix.addr().is_ipv4())
+        {
+            let message = format!(
+                "{prefix} is not in the address family of service {}, so no client can match it",
+                service.name
+            );
+            return Err(Refusal::Invalid("prefix", message));
+        }
+        let (now, overrides) = (self.now, self.exchange.overrides());
+        let block = Block { service: service.map(ServiceSpec::key), prefix };
+        let subject = Subject::Block(block);
+        if overrides.get(now, &subject).is_none() && overrides.blocks(now).count() >= MAX_BLOCKS {
+            return Err(Refusal::Conflict(format!(
+                "{MAX_BLOCKS} prefixes are blocked already, so nothing was changed; unblock some, or move them to denied_sources"
+            )));
+        }
+        if !order.force
+            && let Some(mistake) = self.mistake(block)
+        {
+            return Err(Refusal::forcible(format!("{prefix} {mistake}, so nothing was changed"), FORCE_HINT));
+        }
+        let until = match lasts {
+            Some(time) => format!("for {}", humantime::format_duration(time)),
+            None => format!("until `phalanx unblock {}`", name_lookup::arguments(overrides, &subject)),
+        };
+        let done = format!("blocked {} {until}; its open connections stop too", overrides.describe(&subject));
+        let old = self.cluster.members.iter().filter(|member| member.predates(Release::V0_4));
+        let warnings = old.map(|member| {
+            format!(
+                "{} runs version {}, which ignores blocks; these clients can connect through it until it is upgraded",
+                self.name_of(member.id),
+                member.metadata.version
+            )
+        });
+        let request = OverrideRequest {
+            subject,
+            value: OverrideValue::Block,
+            author: operator(&order.author),
+            lasts,
+            deadline: None,
+        };
+        Ok((vec![request], Done { done, warnings: warnings.collect(), ..Done::default() }))
+    }
+
+    pub fn prepare_unblock(
+        &self,
+        order: &BlockOrder,
+    ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+        refuse_if(
+            order.for_ms.is_some(),
+            "for_ms",
+            "unblock only clears a block and does not take this field; omit it",
+        )?;
+        let (prefix, now, overrides) = (prefix(order)?, self.now, self.exchange.overrides());
+        // The service may have been removed, or have passed its name on to another one.
+        let is_named = |block: &Block| {
+            block.prefix == prefix
+                && block.service.map(|key| overrides.service_name(key)) == order.service.as_deref()
+        };
+        let (mut named, others): (Vec<Block>, Vec<Block>) =
+            overrides.blocks(now).map(|(block, _)| block).partition(is_named);
+        let was_blocked = !named.is_empty();
+        if !was_blocked {
+            // A member that is cut off may have the block.
+            let service =
+                order.service.as_ref().map(|name| name_lookup::service(&self.effective.services, name));
+            named.push(Block { service: service.transpose()?.map(ServiceSpec::key), prefix });
+        }
+        let (scope, name) = (named[0].service, overrides.describe(&Subject::Block(named[0])));
+        let overlaps = |other: &IpNet| other.contains(&prefix) || prefix.contains(other);
+        let others = others.into_iter().filter(|other| {
+            overlaps(&other.prefix) && (scope.is_none() || other.service.is_none() || other.service == scope)
+        });
+        let commands: Vec<String> = others
+            .map(|other| {
+                format!("`phalanx unblock {}`", name_lookup::arguments(overrides, &Subject::Block(other)))
+            })
+            .collect();
+        let overlap = (!commands.is_empty()).then(|| {
+            format!("other blocks overlap {prefix}; clear them with {}", name_lookup::list(&commands))
+        });
+        if let Some(overlap) = overlap.as_ref().filter(|_| !was_blocked) {
+            return Err(Refusal::Conflict(format!(
+                "{name} has no block of its own, so nothing was changed; {overlap}"
+            )));
+        }
+        let denials = self.services_of(named[0]).filter_map(|service| {
+            let denied = service.denied_sources.iter().find(|denied| overlaps(denied))?;
+            Some(format!("service {} has {denied} in denied_sources, which still applies", service.name))
+        });
+        let warnings = first(overlap.into_iter().chain(denials).collect::<Vec<_>>().into_iter());
+        let done = if was_blocked { format!("unblocked {name}") } else { format!("{name} was not blocked") };
+        let request = |block| OverrideRequest {
+            subject: Subject::Block(block),
+            value: OverrideValue::File,
+            author: operator(&order.author),
+            lasts: None,
+            deadline: None,
+        };
+        Ok((named.into_iter().map(request).collect(), Done { done, warnings, ..Done::default() }))
+    }
+
+    fn services_of(&self, block: Block) -> impl Iterator<Item = &ServiceSpec> {
+        self.effective
+            .services
+            .iter()
+            .filter(move |service| block.service.is_none_or(|key| key == service.key()))
+    }
+
+    /// Says why a block is probably not meant, as the rest of a sentence that begins with its prefix.
+    fn mistake(&self, block: Block) -> Option<String> {
+        let prefix = block.prefix;
+        let shortest = if prefix.addr().is_ipv4() { SHORTEST_IPV4 } else { SHORTEST_IPV6 };
+        if prefix.prefix_len() < shortest {
+            return Some(format!("is shorter than /{shortest} and covers many networks"));
+        }
+        if let Some(member) = self.cluster.members.iter().find(|member| prefix.contains(&member.address.ip()))
+        {
+            return Some(format!("covers {}, and so the cluster's own network", self.name_of(member.id)));
+        }
+        self.services_of(block).find_map(|ServiceSpec { name, address, allowed_sources, .. }| {
+            if prefix.contains(address) {
+                return Some(format!(
+                    "covers VIP {address} of service {name}, but a block is for the addresses of clients"
+                ));
+            }
+            (!allowed_sources.is_empty() && allowed_sources.iter().all(|allowed| prefix.contains(allowed)))
+                .then(|| format!("covers all allowed sources of service {name}"))
+        })
+    }
+}
+
+fn prefix(order: &BlockOrder) -> Result<IpNet, Refusal> {
+    parse_source(&order.prefix).map_err(|message| Refusal::Invalid("prefix", message))
+}

@@ -1,0 +1,174 @@
+//! Decides which backends lose their flows. An evicted UDP flow moves to another backend, and a TCP connection is reset.
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
+use std::time::Instant;
+
+use phalanx_config::{BackendSpec, OnFailure, Protocol, ServiceSpec};
+use phalanx_control::overrides::{Overrides, Subject};
+use phalanx_control::reset_agreement::{LoneDecision, ServiceBackend, Vote};
+use phalanx_fitness::Isolation;
+use phalanx_flow::member::Liveness;
+use phalanx_flow::{BackendId, MemberId, Method};
+use phalanx_forwarder::BackendKey;
+use phalanx_health::HealthTable;
+use phalanx_membership::View;
+
+/// Why a member would evict a backend's flows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ground {
+    /// The backend has failed, and its service's settings say that this ends its flows.
+    Failure,
+    /// The server's machine seems dead, and no setting asks for resets. It may only be suspended, so its idle connections
+    /// are left alone.
+    Silence,
+    /// The server is not the active one, and its service has `on_move = "reset"`.
+    Standby,
+}
+
+/// What a member knows about the backends.
+#[derive(Clone, Copy)]
+pub struct Evidence<'a> {
+    pub now: Instant,
+    pub health: &'a HealthTable,
+    pub overrides: &'a Overrides,
+    /// See [`dead_machines`].
+    pub dead_machines: &'a BTreeSet<MemberId>,
+}
+
+impl Evidence<'_> {
+    /// Returns the backends whose flows this member would evict.
+    pub fn evictable(&self, service: &ServiceSpec) -> Vec<(BackendId, Ground)> {
+        // Selecting the usable backends is costly, and most services have no failed one.
+        let usable = std::cell::LazyCell::new(|| self.health.usable(service));
+        let has_other_server = || service.backends.iter().any(|other| !self.is_unhealthy(service, other));
+        let ground = |(index, backend): (usize, &BackendSpec)| {
+            let is_unhealthy = self.is_unhealthy(service, backend);
+            let ends_flows = service.protocol == Protocol::Udp
+                || service.health_of(backend).is_some_and(|check| check.on_failure == OnFailure::Reset);
+            let is_dead = is_unhealthy
+                && backend.member.is_some_and(|member| self.dead_machines.contains(&member))
+                && has_other_server();
+            let ground = if is_unhealthy && ends_flows && usable.may_evict[index]
+                || is_dead && (ends_flows || service.resets_on_move())
+            {
+                Ground::Failure
+            } else if is_dead {
+                Ground::Silence
+            } else if self.is_displaced(service, backend) {
+                Ground::Standby
+            } else {
+                return None;
+            };
+            Some((service.backend_id(backend), ground))
+        };
+        service.backends.iter().enumerate().filter_map(ground).collect()
+    }
+
+    /// Builds the reply to a peer that would reset the connections of `asked`, or drain them.
+    pub fn votes(&self, asked: &[ServiceBackend], services: &[ServiceSpec]) -> Vec<Vote> {
+        let services: HashMap<_, _> = services.iter().map(|service| (service.key(), service)).collect();
+        let vote = |(key, address): &ServiceBackend| {
+            let service = services.get(key)?;
+            let backend = service.backends.iter().find(|backend| backend.key() == *address)?;
+            let agrees = self.is_unhealthy(service, backend) || self.is_displaced(service, backend);
+            Some(if agrees { Vote::Unhealthy } else { Vote::NotUnhealthy })
+        };
+        asked.iter().map(|backend| vote(backend).unwrap_or(Vote::Abstain)).collect()
+    }
+
+    fn is_unhealthy(&self, service: &ServiceSpec, backend: &BackendSpec) -> bool {
+        self.health.is_unhealthy(service.key(), service.backend_id(backend))
+    }
+
+    /// Returns true if another server is active and usable, and this one may not keep its old ones.
+    fn is_displaced(&self, service: &ServiceSpec, server: &BackendSpec) -> bool {
+        let awaits_deadline = |subject: Subject| {
+            self.overrides.get(self.now, &subject).and_then(|set| set.resets).is_some_and(|at| self.now < at)
+        };
+        let of_member = server.member.map(|member| Subject::Member(member.0));
+        let has_taken_over = |other: &BackendSpec| {
+            !other.spare
+                && other.effective_weight() > 0
+                && self.health.is_usable(service.key(), service.backend_id(other))
+        };
+        service.resets_on_move()
+            && server.spare
+            && service.backends.iter().any(has_taken_over)
+            && !of_member
+                .into_iter()
+                .chain([Subject::Backend(service.key(), server.key())])
+                .any(awaits_deadline)
+    }
+}
+
+/// Returns when a member that has lost all its peers resets a service's connections.
+///
+/// `silent` has the backends whose latest check got no reply, and `unreachable` the addresses without a working next hop.
+/// A survivor may have lost only its path to these backends. The checks notice that sooner, but a script's exit status does
+/// not show whether the backend has replied.
+pub fn lone_decision(
+    service: &ServiceSpec,
+    isolation: Isolation,
+    silent: &BTreeSet<ServiceBackend>,
+    unreachable: &BTreeSet<IpAddr>,
+) -> LoneDecision {
+    let is_out_of_reach = |backend: &BackendSpec| {
+        silent.contains(&(service.key(), backend.key())) || unreachable.contains(&backend.address)
+    };
+    if service.on_members.is_some() {
+        // The loss of the peers is the very failure after which these clients must reconnect.
+        LoneDecision::AtOnce
+    } else if matches!(isolation, Isolation::Unsure | Isolation::CutOff)
+        || service.backends.iter().all(is_out_of_reach)
+    {
+        LoneDecision::NotYet
+    } else {
+        LoneDecision::AfterWaiting
+    }
+}
+
+/// Returns the failed members whose machines are dead, so that their servers' connections cannot continue.
+///
+/// A dead daemon's kernel still answers ARP or NDP, so its address is not among `silent`. Silence counts only while a
+/// VIP's router or a third member answers, because this member may be the one that is cut off.
+pub fn dead_machines(
+    local: MemberId,
+    view: &View,
+    services: &[ServiceSpec],
+    silent: &BTreeSet<IpAddr>,
+    hears_router: impl Fn(IpAddr) -> bool,
+) -> BTreeSet<MemberId> {
+    let hears_peer =
+        view.members.iter().any(|member| member.id != local && member.liveness == Liveness::Alive);
+    let has_witness = |service: &&ServiceSpec| {
+        service.on_members.is_some() && (hears_peer || hears_router(service.address))
+    };
+    let servers = services.iter().filter(has_witness).flat_map(|service| &service.backends);
+    let members =
+        servers.filter(|server| silent.contains(&server.address)).filter_map(|server| server.member);
+    members.filter(|member| view.get(*member).is_none()).collect()
+}
+
+/// Returns the service's backends whose drain deadline has passed, with each method that they may have. A connection keeps
+/// its method when the service gets another one.
+pub fn overdue(now: Instant, service: &ServiceSpec, overrides: &Overrides) -> Vec<BackendId> {
+    let ids = |BackendKey { address, port }| {
+        let methods: &[Method] = if port.is_some() {
+            &[Method::Nat, Method::Snat]
+        } else {
+            &[Method::L2, Method::IpIp, Method::Gue]
+        };
+        methods.iter().map(move |method| BackendId::new(address, *method, port.unwrap_or(service.gue_port)))
+    };
+    let is_due = |member: MemberId| {
+        overrides.get(now, &Subject::Member(member.0)).and_then(|set| set.resets).is_some_and(|at| at <= now)
+    };
+    let of_members = service.backends.iter().filter(|server| server.member.is_some_and(is_due));
+    overrides
+        .overdue(now, service.key())
+        .into_iter()
+        .chain(of_members.map(BackendSpec::key))
+        .flat_map(ids)
+        .collect()
+}

@@ -1,0 +1,51 @@
+//! Decides whether pollers such as a DNS server should send a service's clients to this member's site.
+
+use phalanx_admin::{BackendCondition, ServiceHealth};
+use phalanx_config::{BackendSpec, ServiceSpec};
+use phalanx_health::HealthTable;
+
+/// The state of a member and its site.
+pub struct SiteState<'a> {
+    /// Empty if the member has no site.
+    pub site: &'a str,
+    pub is_ready: bool,
+    pub is_drained: bool,
+    /// The services of all sites, with their overrides applied.
+    pub services: &'a [ServiceSpec],
+    pub health: &'a HealthTable,
+}
+
+impl SiteState<'_> {
+    /// Returns `None` for an unknown name. A member that is not ready may lack services, so it knows of no unknown name.
+    pub fn service_health(
+        &self,
+        name: &str,
+        backends: BackendCondition,
+    ) -> Option<ServiceHealth> {
+        let reason = if self.is_ready {
+            self.obstacle(self.services.iter().find(|service| service.name == name)?, backends)
+        } else {
+            Some("this member is not ready")
+        };
+        Some(ServiceHealth { serving: reason.is_none(), reason: reason.map(str::to_owned) })
+    }
+
+    fn obstacle(&self, service: &ServiceSpec, backends: BackendCondition) -> Option<&'static str> {
+        let serves = |backend: &BackendSpec| {
+            let is_here = backend.site.is_empty() || self.site.is_empty() || backend.site == self.site;
+            is_here
+                && !backend.spare
+                && backend.effective_weight() > 0
+                && self.health.is_usable(service.key(), service.backend_id(backend))
+        };
+        if self.is_drained {
+            Some("this site is drained")
+        } else if !service.is_at(self.site) {
+            Some("this site does not have the service")
+        } else if backends == BackendCondition::Required && !service.backends.iter().any(serves) {
+            Some("no regular backend of this site is healthy and undrained")
+        } else {
+            None
+        }
+    }
+}

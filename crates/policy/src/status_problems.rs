@@ -1,0 +1,213 @@
+//! Finds the problems that follow from the member's status, and that no driver reports.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::net::IpAddr;
+use std::time::{Duration, Instant, SystemTime};
+
+use phalanx_admin::LaggingMember;
+use phalanx_advertise::ServerState;
+use phalanx_config::ServiceSpec;
+use phalanx_control::overrides::{self, Overrides};
+use phalanx_flow::member::Liveness;
+use phalanx_forwarder::{BackendKey, ServiceKey};
+use phalanx_health::{Health, HealthTable, expected_failures};
+use phalanx_membership::{Release, View};
+use phalanx_status::host_events::{FEW_BACKENDS, SETTLE_TIME};
+use phalanx_status::{Code, Condition, Severity, Subject, condition, named};
+
+/// A certificate that expires within this time is a problem.
+const CERTIFICATE_NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
+
+/// The member's state at one time.
+pub struct Snapshot<'a> {
+    pub wall_clock: SystemTime,
+    pub view: &'a View,
+    pub services: &'a [ServiceSpec],
+    pub overrides: &'a Overrides,
+    pub health: &'a HealthTable,
+    /// The member leaves its flows to a peer, and so picks no backends.
+    pub defers: bool,
+    /// See [`phalanx_status::Readiness::faults`].
+    pub faults: Vec<(Code, String)>,
+    pub unadvertised: Vec<(IpAddr, String)>,
+    pub lagging: Vec<LaggingMember>,
+    pub conflicts: Vec<String>,
+    /// Why the latest reload was refused.
+    pub reload_error: Option<String>,
+    pub certificate_expiry: Option<SystemTime>,
+    pub failed: &'a [FailedBackend],
+}
+
+/// A backend that fails its health checks.
+#[derive(Clone)]
+pub struct FailedBackend {
+    pub service: (ServiceKey, String),
+    pub backend: BackendKey,
+    /// The backend's name and address, for people.
+    pub label: String,
+    pub is_drained: bool,
+    pub reason: String,
+    pub since_ms: u64,
+}
+
+/// The source of a backend's entry in the health table, which follows it with a delay.
+#[derive(Clone, Copy, Debug)]
+pub enum HealthSource<'a> {
+    /// This member's check of the backend.
+    Check(Option<Health>),
+    /// The liveness of the member that runs the server, and what that member says of it.
+    Member(Option<Liveness>, Option<&'a ServerState>),
+}
+
+impl HealthSource<'_> {
+    /// Returns true if an unhealthy backend is a problem of its own. A failed member is one problem, not two.
+    pub fn confirms_failure(self) -> bool {
+        match self {
+            Self::Check(health) => health != Some(Health::Healthy),
+            Self::Member(liveness, state) => {
+                liveness == Some(Liveness::Alive)
+                    && matches!(state, Some(ServerState::Unhealthy(_) | ServerState::Unreachable(_)))
+            }
+        }
+    }
+}
+
+pub fn conditions(now: Instant, snapshot: Snapshot<'_>) -> Vec<Condition> {
+    let Snapshot { view, services, overrides, health, .. } = snapshot;
+    let mut found = Vec::new();
+    for (code, detail) in snapshot.faults {
+        found.push(condition!(code, Severity::Warning, "member cannot serve", detail));
+    }
+    for (vip, detail) in snapshot.unadvertised {
+        found.push(condition!((Code::VipNotAdvertised, Subject::vip(vip)), Severity::Warning, "no member advertises VIP", detail, %vip));
+    }
+    for spec in services.iter().filter(|service| !snapshot.defers && lacks_backends(health, service)) {
+        let service = &spec.name;
+        let detail = format!("service {service} has no backend that takes new connections");
+        let lack = condition!((Code::ServiceHasNoBackend, Subject::service(service)), Severity::Warning, "no backend takes new connections", detail, %service);
+        // A service may lack backends for a moment after it is added, but an operator's drain takes effect at once.
+        let is_drained = spec.backends.iter().any(|backend| {
+            overrides.get(now, &overrides::Subject::Backend(spec.key(), backend.key())).is_some()
+        });
+        found.push(if is_drained { lack.at_once() } else { lack });
+    }
+    if overrides.blocks(now).next().is_some() {
+        for member in view.members.iter().filter(|member| member.predates(Release::V0_4)) {
+            let detail = format!(
+                "member {} runs version {}, which ignores blocks",
+                named(member.id),
+                member.metadata.version
+            );
+            found.push(condition!((Code::BlocksIgnored, Subject::member(member.id.0)), Severity::Warning, "member ignores blocks", detail, member = %member.id));
+        }
+    }
+    for one in snapshot.lagging {
+        found.push(condition!((Code::CatalogLags, Subject::member(one.member)), Severity::Warning, "catalog of member lags", one.reason, member = %one.member));
+    }
+    for detail in snapshot.conflicts {
+        found.push(condition!(Code::CatalogConflict, Severity::Warning, "catalog has a conflict", detail));
+    }
+    if let Some(error) = snapshot.reload_error {
+        let detail = format!("this member has refused its configuration file: {error}");
+        found.push(condition!(
+            Code::ReloadRefused,
+            Severity::Warning,
+            "configuration file is not in force",
+            detail
+        ));
+    }
+    if let Some(expiry) =
+        snapshot.certificate_expiry.filter(|expiry| *expiry < snapshot.wall_clock + CERTIFICATE_NOTICE)
+    {
+        let time = humantime::format_rfc3339_seconds(expiry);
+        let detail = format!("the certificate of this member's admin API expires at {time}");
+        found.push(condition!(
+            Code::CertificateExpiring,
+            Severity::Warning,
+            "admin certificate expires soon",
+            detail
+        ));
+    }
+    found.extend(unhealthy_backends(services, health, snapshot.failed));
+    found
+}
+
+/// Returns a condition for each failed backend, or one for a host that has many.
+fn unhealthy_backends(
+    services: &[ServiceSpec],
+    health: &HealthTable,
+    failed: &[FailedBackend],
+) -> Vec<Condition> {
+    let mut by_host: BTreeMap<IpAddr, Vec<&FailedBackend>> = BTreeMap::new();
+    let expected = expected_failures(services, |service, backend| {
+        health.get(service.key(), service.backend_id(backend))
+    });
+    // An operator has taken a drained backend out, and may have stopped it.
+    for one in
+        failed.iter().filter(|one| !one.is_drained && !expected.contains(&(one.service.0, one.backend)))
+    {
+        by_host.entry(one.backend.address).or_default().push(one);
+    }
+    let shared = if by_host.is_empty() { HashSet::new() } else { shared_hosts(services) };
+    let mut found = Vec::new();
+    for (host, failed) in by_host {
+        // More of a shared host's checks may be about to fail.
+        let delay = if shared.contains(&host) { SETTLE_TIME } else { Duration::ZERO };
+        if failed.len() > FEW_BACKENDS {
+            let FailedBackend { service: (_, service), reason, .. } = failed[0];
+            let count = failed.len();
+            let detail = format!(
+                "{count} backends on host {host} fail their health checks, such as that of service {service}: {reason}"
+            );
+            found.push(condition!((Code::BackendUnhealthy, Subject::host(host)), Severity::Warning, "host fails its health checks", detail, backend = %host, count).raise_after(delay));
+            continue;
+        }
+        for FailedBackend { service: (_, service), backend, label, reason, .. } in failed {
+            let detail = format!("backend {label} of service {service} fails its health checks: {reason}");
+            let about = (Code::BackendUnhealthy, Subject::backend(service, *backend));
+            found.push(condition!(about, Severity::Warning, "backend fails its health checks", detail, %service, %backend).raise_after(delay));
+        }
+    }
+    found.into_iter().map(Condition::with_changing_figures).collect()
+}
+
+/// Returns the hosts that have more than [`FEW_BACKENDS`].
+pub fn shared_hosts(services: &[ServiceSpec]) -> HashSet<IpAddr> {
+    let mut counts: HashMap<IpAddr, usize> = HashMap::new();
+    for backend in services.iter().flat_map(|service| &service.backends) {
+        *counts.entry(backend.address).or_default() += 1;
+    }
+    counts.into_iter().filter(|(_, count)| *count > FEW_BACKENDS).map(|(host, _)| host).collect()
+}
+
+/// Returns true if a service drops all new connections, and the control task does not report it.
+fn lacks_backends(health: &HealthTable, service: &ServiceSpec) -> bool {
+    service.previous.is_none()
+        && !health.refuses(service.key())
+        && service.backends.iter().all(|backend| backend.effective_weight() == 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_counts_only_while_its_source_reports_it() {
+        let (alive, failing) = (Some(Liveness::Alive), ServerState::Unhealthy(String::new()));
+        for (health_source, counts) in [
+            (HealthSource::Check(Some(Health::Unhealthy)), true),
+            (HealthSource::Check(Some(Health::Healthy)), false),
+            // This member has no check of the backend, so the health table decides.
+            (HealthSource::Check(None), true),
+            (HealthSource::Member(alive, Some(&failing)), true),
+            (HealthSource::Member(alive, Some(&ServerState::Unreachable(String::new()))), true),
+            // The member was suspected a moment ago.
+            (HealthSource::Member(alive, Some(&ServerState::Healthy)), false),
+            (HealthSource::Member(alive, None), false),
+            (HealthSource::Member(Some(Liveness::Suspect), Some(&failing)), false),
+            (HealthSource::Member(None, Some(&failing)), false),
+        ] {
+            assert_eq!(health_source.confirms_failure(), counts, "{health_source:?}");
+        }
+    }
+}

@@ -214,7 +214,7 @@ impl Forwarder for XdpForwarder {
         let mut echoes = lock(&self.echoes);
         let now_ms = now_ms();
         while events.len() - before < limit {
-            let Some(event) = reader.next(&mut echoes) else { return false };
+            let Some(event) = reader.next(&mut echoes) else { break };
             if let (Some(kind), Some(record)) =
                 (kind_of(event.kind), self.record(&names, &event.key, &event.entry, now_ms))
             {
@@ -231,7 +231,8 @@ impl Forwarder for XdpForwarder {
                 });
             }
         }
-        true
+        self.engine.count_choices(&events[before..]);
+        events.len() - before >= limit
     }
 
     fn send_echo(&self, to: MemberSlot, token: u64) -> Result<(), SendError> {

@@ -113,6 +113,7 @@ const FEW_TOTALS: usize = 512;
 #[derive(Clone, Debug, Default)]
 pub struct Totals {
     routes: HashMap<Route, Traffic>,
+    choices: HashMap<Route, u64>,
     services: HashMap<ServiceKey, TwoWayTraffic>,
     all: TwoWayTraffic,
 }
@@ -133,10 +134,20 @@ impl Totals {
         }
     }
 
+    /// Adds to the [choices](Self::choices) of a backend.
+    pub fn add_choices(&mut self, route: Route, count: u64) {
+        if self.choices.len() < MAX_ROUTES || self.choices.contains_key(&route) {
+            *self.choices.entry(route).or_default() += count;
+        }
+    }
+
     /// Adds all totals of `others`.
     pub fn add_all(&mut self, others: &Self) {
         for (route, traffic) in others.iter() {
             self.add_to_route(*route, *traffic);
+        }
+        for (route, count) in &others.choices {
+            self.add_choices(*route, *count);
         }
         for (service, traffic) in others.services() {
             *self.services.entry(*service).or_default() += *traffic;
@@ -147,14 +158,16 @@ impl Totals {
     /// Forgets the services and backends that `plan` lacks, unless there are only a few totals. A backend's traffic stays in
     /// its service's total, and a service's in [`Self::all`].
     pub fn forget_removed(&mut self, plan: &CompiledPlan) {
-        if self.routes.len() + self.services.len() <= FEW_TOTALS {
+        if self.routes.len() + self.choices.len() + self.services.len() <= FEW_TOTALS {
             return;
         }
         let services: HashSet<ServiceKey> = plan.plan.services.iter().map(|service| service.key()).collect();
         self.services.retain(|service, _| services.contains(service));
-        self.routes.retain(|route, _| {
+        let is_planned = |route: &Route| {
             services.contains(&route.service()) && plan.backend_index(&route.backend).is_some()
-        });
+        };
+        self.routes.retain(|route, _| is_planned(route));
+        self.choices.retain(|route, _| is_planned(route));
     }
 
     /// The total of all services.
@@ -175,6 +188,12 @@ impl Totals {
     /// The total of one pair.
     pub fn get(&self, route: &Route) -> Traffic {
         self.routes.get(route).copied().unwrap_or_default()
+    }
+
+    /// How often this member has chosen the backend for a flow that it reported at once. A SYN that carries its record on
+    /// (rule 6) is a connection only in the other holder's traffic. The count is complete if the service has `replicate_syn`.
+    pub fn choices(&self, route: &Route) -> u64 {
+        self.choices.get(route).copied().unwrap_or_default()
     }
 
     /// All pairs that have had traffic, in no particular order.

@@ -19,7 +19,7 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use phalanx_config::{BackendSpec, ServiceSpec};
+use phalanx_config::{BackendSpec, Balance, ServiceSpec};
 use phalanx_control::overrides::{
     Cause, Override, OverrideRequest, OverrideValue, Overrides, Subject, Version,
 };
@@ -309,7 +309,14 @@ pub fn provisional(cause: Cause, drains: Vec<OverrideRequest>) -> Vec<OverrideRe
         .collect()
 }
 
-pub(super) fn route(service: &ServiceSpec, backend: &BackendSpec) -> Route {
+/// Returns true if the member must report every SYN of the service, to know which backend it has chosen. With source NAT or
+/// least connections, the other holder forwards that SYN, and counts it.
+pub fn needs_every_choice(service: &ServiceSpec) -> bool {
+    service.has_manual_recovery() && (service.source.is_some() || service.balance == Balance::LeastConnections)
+}
+
+/// Returns the key of a backend's traffic totals.
+pub fn route(service: &ServiceSpec, backend: &BackendSpec) -> Route {
     Route {
         address: service.address,
         port: service.port,

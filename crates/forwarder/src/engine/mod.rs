@@ -319,7 +319,10 @@ impl Engine {
         let mut queue = lock(&self.events);
         let taken = queue.len().min(limit);
         events.extend(queue.drain(..taken));
-        !queue.is_empty()
+        let has_more = !queue.is_empty();
+        drop(queue);
+        self.count_choices(&events[events.len() - taken..]);
+        has_more
     }
 
     /// Reads the counters, including the gauges.

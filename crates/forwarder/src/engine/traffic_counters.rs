@@ -9,9 +9,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
 
 use hashbrown::HashMap;
-use phalanx_flow::{BackendIndex, FlowKey};
+use phalanx_flow::{BackendIndex, FlowEvent, FlowEventKind, FlowKey};
 
 use super::{Batch, CompiledPlan, Engine, lock};
+use crate::ServiceKey;
 use crate::traffic::{Route, Totals, Traffic};
 
 /// Usually more than the number of forwarding threads.
@@ -112,6 +113,23 @@ impl<'a> Batch<'a> {
 }
 
 impl Engine {
+    /// Counts the [choices](Totals::choices) that `events` report.
+    pub fn count_choices(&self, events: &[FlowEvent]) {
+        let is_choice = |event: &&FlowEvent| matches!(event.kind, FlowEventKind::New | FlowEventKind::Moved);
+        let mut choices = events.iter().filter(is_choice).peekable();
+        if choices.peek().is_none() {
+            return;
+        }
+        let plan = self.plan();
+        let mut totals = lock(&self.traffic.totals);
+        for FlowEvent { record, .. } in choices {
+            if let Some(service) = plan.service_of(&record.key) {
+                let ServiceKey { address, port, protocol } = service.key();
+                totals.add_choices(Route { address, port, protocol, backend: record.backend }, 1);
+            }
+        }
+    }
+
     /// The traffic of each service and backend since the start. See [`crate::Forwarder::traffic`].
     pub fn traffic(&self) -> Totals {
         for shard in &self.traffic.shards {

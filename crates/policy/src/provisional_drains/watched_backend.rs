@@ -363,8 +363,12 @@ fn substitutes(service: &ServiceSpec, failed: usize, is_in_pool: bool) -> impl I
     service.backends.iter().enumerate().filter(is_substitute).map(|(_, other)| route(service, other))
 }
 
+/// Returns a count that rises with each connection that this member forwards to the backend, or chooses it for. The other
+/// holder may forward the SYN, and need not have noticed the failure.
+///
 /// Datagrams count as connections, because a stateless service has none, and a moved UDP flow is not new.
 fn connections(traffic: &Totals, route: &Route) -> u64 {
     let total = traffic.get(route);
-    if route.protocol == phalanx_flow::key::UDP { total.packets } else { total.connections }
+    let forwarded = if route.protocol == phalanx_flow::key::UDP { total.packets } else { total.connections };
+    forwarded + traffic.choices(route)
 }

@@ -83,6 +83,7 @@ pub(super) const ALL: &[(&str, Test)] = &[
     ("a probe takes the same path as client traffic", probes),
     ("every packet is counted once", counting),
     ("forwarded traffic is counted by service and backend", traffic_counters::by_service_and_backend),
+    ("a choice is counted although the other holder forwards its SYN", traffic_counters::choices),
     ("with affinity, the client's prefix alone selects the backend", service_options::affinity),
     ("a SYN flood goes unrecorded with affinity too", service_options::affinity_in_a_syn_flood),
     ("a range takes its ports, and a service for all ports takes the rest", service_options::port_ranges),

@@ -20,7 +20,7 @@ use phalanx_status::{Problems, Reporter};
 use super::peer_results::PeerResults;
 use super::resets::Resets;
 use crate::daemon::policy::pins::unpinned;
-use crate::daemon::policy::provisional_drains::{Failovers, ProvisionalDrains};
+use crate::daemon::policy::provisional_drains::{Failovers, ProvisionalDrains, needs_every_choice};
 use crate::daemon::policy::status_problems::shared_hosts;
 use crate::daemon::reconcile::Selection;
 
@@ -48,7 +48,7 @@ pub(crate) fn planned(config: &Config, services: &EffectiveServices) -> Vec<Serv
             reset_linger: service.reset_linger,
             half_open: service.half_open_timeout,
             fragment: service.fragment,
-            replicate_syn: config.cluster.owner_site == OwnerSite::Entry && prefers_site(config, service),
+            replicate_syn: (config.cluster.owner_site == OwnerSite::Entry && prefers_site(config, service)) || needs_every_choice(service),
         },
         backends: service.backends.iter().map(|backend| service.backend_id(backend)).collect(),
         previous: service.previous_id(),

@@ -4,9 +4,9 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 
 use phalanx_flow::packet::{Link, parse};
-use phalanx_forwarder::{Forwarder, Traffic};
+use phalanx_forwarder::{Forwarder, Route, Traffic};
 
-use super::{ACK, FIN, HANDED, Harness, SYN, Start, World, backends, begin, destination, frame};
+use super::{ACK, FIN, HANDED, Harness, SYN, Start, World, backends, begin, destination, frame, take_events};
 use crate::conformance::frames::ip_packet;
 
 /// Keyed by the VIP, the port and the backend's index.
@@ -91,4 +91,23 @@ pub(super) fn by_service_and_backend(start: &mut Start<'_>) {
     clients.send(&secure("A len=2"), 1, 0);
     clients.send(FIN, 1, 0);
     assert_eq!(counted(clients.harness.forwarder()), clients.sent);
+}
+
+/// The owner counts its choice of a backend, also when the SYN carries the record on to the backup (rule 6).
+pub(super) fn choices(start: &mut Start<'_>) {
+    let world = World { backend: 1, replicate_syn: true, ..World::default() };
+    let mut harness = begin(start, &world);
+    let counts = |harness: &dyn Harness| {
+        take_events(harness.forwarder());
+        let totals = harness.forwarder().traffic();
+        let route = Route { address: [192, 0, 2, 1].into(), port: 80, protocol: 6, backend: backends()[1] };
+        (totals.get(&route).connections, totals.choices(&route))
+    };
+    for line in [SYN, ACK, FIN] {
+        harness.exchange(&[frame(line)], 1);
+    }
+    assert_eq!(counts(&*harness), (1, 1));
+    // The tuple is reused.
+    assert_ne!(destination(&mut *harness, SYN), backends()[1].ip());
+    assert_eq!(counts(&*harness), (1, 2));
 }

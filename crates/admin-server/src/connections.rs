@@ -73,7 +73,7 @@ pub(crate) async fn serve<L: Listener>(
                 _ = stopped.changed() => return,
             };
             match client {
-                Ok(Ok(client)) => serve_client::<L>(client, own_activity, idle_timeout, stopped).await,
+                Ok(Ok(client)) => serve_client(client, own_activity, idle_timeout, stopped).await,
                 Ok(Err(error)) => tracing::debug!(%error, "cannot set up an admin connection"),
                 Err(_) => {}
             }
@@ -89,8 +89,8 @@ pub(crate) async fn serve<L: Listener>(
 }
 
 /// Serves one connection. Errors are ignored: the client disconnected or did not speak HTTP.
-async fn serve_client<L: Listener>(
-    Client { mut stream, peer, router }: Client,
+async fn serve_client(
+    Client { mut stream, peer, router, allows_half_close }: Client,
     activity: Arc<tokio::sync::Mutex<()>>,
     idle_timeout: Duration,
     mut stopped: watch::Receiver<()>,
@@ -107,7 +107,7 @@ async fn serve_client<L: Listener>(
     {
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
-            .half_close(L::ALLOWS_HALF_CLOSE)
+            .half_close(allows_half_close)
             .header_read_timeout(idle_timeout)
             .serve_connection(TokioIo::new(&mut stream), service);
         tokio::pin!(connection);

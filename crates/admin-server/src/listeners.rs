@@ -23,12 +23,13 @@ pub(crate) struct Client {
     pub(crate) stream: Box<dyn Stream>,
     pub(crate) peer: Peer,
     pub(crate) router: Router,
+    /// Whether a client that half-closes gets its response. Otherwise the end of its input cancels its request, which a
+    /// connection needs if it accepts changes: a queued one must not be made after its client has given up.
+    pub(crate) allows_half_close: bool,
 }
 
 /// A TCP or Unix listener.
 pub(crate) trait Listener: Send + Sync + 'static {
-    /// Whether a client that half-closes gets its response. Otherwise the end of its input cancels its request.
-    const ALLOWS_HALF_CLOSE: bool = false;
     type Accepted: Send + 'static;
     fn accept(&self) -> impl Future<Output = io::Result<Self::Accepted>> + Send;
     /// Prepares a connection for HTTP. It runs in the connection's own task, because it waits for the client.
@@ -38,7 +39,7 @@ pub(crate) trait Listener: Send + Sync + 'static {
 /// The listener on `admin.listen`. With TLS, the same port serves both HTTPS and plain HTTP.
 pub(crate) struct Tcp {
     pub(crate) listener: TcpListener,
-    /// The routes for plain HTTP.
+    /// The routes for plain HTTP. They only read.
     pub(crate) plain: Router,
     /// The credentials and the routes for HTTPS.
     pub(crate) tls: Option<(Credentials, Router)>,
@@ -60,21 +61,20 @@ impl Listener for Tcp {
                 // Nagle's algorithm would hold the first response back until the session tickets are acknowledged.
                 stream.set_nodelay(true)?;
                 let stream = credentials.acceptor().accept(stream).await?;
-                return Ok(Client { stream: Box::new(stream), peer, router: router.clone() });
+                return Ok(Client { stream: Box::new(stream), peer, router: router.clone(), allows_half_close: false });
             }
         }
-        Ok(Client { stream: Box::new(stream), peer, router: self.plain.clone() })
+        Ok(Client { stream: Box::new(stream), peer, router: self.plain.clone(), allows_half_close: true })
     }
 }
 
-/// The listener on `admin.health_listen`. Its routes respond at once, so no request needs to be cancelled.
+/// The listener on `admin.health_listen`.
 pub(crate) struct Pollers {
     pub(crate) listener: TcpListener,
     pub(crate) router: Router,
 }
 
 impl Listener for Pollers {
-    const ALLOWS_HALF_CLOSE: bool = true;
     type Accepted = TcpStream;
 
     async fn accept(&self) -> io::Result<TcpStream> {
@@ -83,7 +83,7 @@ impl Listener for Pollers {
 
     async fn prepare(self: Arc<Self>, stream: TcpStream) -> io::Result<Client> {
         let peer = Peer::Tcp(stream.peer_addr()?);
-        Ok(Client { stream: Box::new(stream), peer, router: self.router.clone() })
+        Ok(Client { stream: Box::new(stream), peer, router: self.router.clone(), allows_half_close: true })
     }
 }
 
@@ -104,7 +104,7 @@ impl Listener for Unix {
         // Only local accounts are looked up, because a directory service can be slow or down.
         let accounts = tokio::fs::read_to_string("/etc/passwd").await.unwrap_or_default();
         let user = stream.peer_cred().ok().map(|peer| user_name(&accounts, peer.uid()));
-        Ok(Client { stream: Box::new(stream), peer: Peer::Unix { user }, router: self.router.clone() })
+        Ok(Client { stream: Box::new(stream), peer: Peer::Unix { user }, router: self.router.clone(), allows_half_close: false })
     }
 }
 

@@ -338,7 +338,7 @@ codes! {
     /// See [partitions](../operate/services.md#partitions).
     CatalogConflict = "catalog_conflict" Warning
         "An applied service is not in force as written, or a partition has overwritten a change"
-        "Apply the file again, or run `phalanx acknowledge` if the result is right";
+        "Compare the changes in `phalanx history`, and apply the service as it should be, with `--site` if it is one site's: a rollback would also undo other sites' changes. If the result is right, run `phalanx acknowledge`";
     /// See [storage](../operate/services.md#storage).
     CatalogForeign = "catalog_foreign" Warning
         "A member has the catalog of another cluster"

@@ -171,16 +171,36 @@ async fn unix_socket_identifies_the_user() {
     assert!(peer.ends_with(" on the Unix socket"), "{peer}");
 }
 
-#[tokio::test]
-async fn poller_that_half_closes_gets_its_response() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut stream = connect(listener.local_addr().unwrap()).await;
+/// Serves a request whose client has half-closed before the server began, and returns the response.
+async fn response_after_half_close(listener: impl Listener, mut stream: impl Stream) -> String {
     send_get(&mut stream, "/").await;
     stream.shutdown().await.unwrap();
     let (_stop, stopped) = watch::channel(());
-    let router = Router::new().route("/", get(tokio::task::yield_now));
-    tokio::spawn(serve(Pollers { listener, router }, TIMEOUT, stopped));
+    tokio::spawn(serve(listener, TIMEOUT, stopped));
     let mut response = String::new();
     stream.read_to_string(&mut response).await.unwrap();
+    response
+}
+
+#[tokio::test]
+async fn half_close_cancels_a_request_only_where_changes_are_accepted() {
+    let router = Router::new().route("/", get(|| tokio::time::sleep(Duration::from_millis(50))));
+    let connected = async || {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let stream = connect(listener.local_addr().unwrap()).await;
+        (listener, stream)
+    };
+    let (listener, stream) = connected().await;
+    let response = response_after_half_close(Pollers { listener, router: router.clone() }, stream).await;
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+
+    let (listener, stream) = connected().await;
+    let response = response_after_half_close(Tcp { listener, plain: router.clone(), tls: None }, stream).await;
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("admin.sock");
+    let listener = UnixListener::bind(&path).unwrap();
+    let stream = UnixStream::connect(&path).await.unwrap();
+    assert_eq!(response_after_half_close(Unix { listener, router }, stream).await, "");
 }

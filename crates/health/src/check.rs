@@ -32,7 +32,7 @@ pub(super) async fn check<S: AsyncRead + AsyncWrite + Unpin, F: Future<Output = 
             }
             HealthKind::Http { tls: is_tls, method, path, host: configured, expect } => {
                 let host = configured.as_deref().unwrap_or(host);
-                let verify = |response| response_check::verify(response, expect);
+                let verify = |response| response_check::verify(response, expect, deadline);
                 let verdict = if *is_tls {
                     let stream = Box::pin(connect_tls(&connect, host, Application::Http1)).await?;
                     Box::pin(http::exchange(stream, *method, host, path, verify)).await
@@ -224,6 +224,33 @@ mod tests {
         let address = server("HTTP/1.1 503 Busy\r\ncontent-length: 0\r\n\r\n").await;
         let bad = check(&http(), "h", TIMEOUT, || TcpStream::connect(address)).await.unwrap_err();
         assert_eq!(bad.to_string(), "status 503 instead of 200");
+    }
+
+    #[tokio::test]
+    async fn http_check_stays_for_a_body_that_follows_its_header() {
+        for (status, passes) in [(200, true), (503, false)] {
+            let (stream, mut server) = tokio::io::duplex(512);
+            let stream = std::cell::Cell::new(Some(stream));
+            let respond = async {
+                let _ = server.read(&mut [0; 512]).await;
+                server.write_all(format!("HTTP/1.0 {status} X\r\n\r\n").as_bytes()).await.unwrap();
+                tokio::time::sleep(Duration::from_millis(10)).await;
+                let written = server.write_all(b"{}").await;
+                drop(server);
+                written
+            };
+            let kind = http();
+            let connect = || std::future::ready(Ok(stream.take().unwrap()));
+            let (verdict, written) = tokio::join!(check(&kind, "h", TIMEOUT, connect), respond);
+            assert_eq!(verdict.is_ok(), passes);
+            written.expect("the check has not closed the connection");
+        }
+    }
+
+    #[tokio::test]
+    async fn endless_body_does_not_fail_a_check_with_a_short_timeout() {
+        let address = server("HTTP/1.1 200 OK\r\ncontent-length: 900\r\n\r\n").await;
+        check(&http(), "h", Duration::from_millis(150), || TcpStream::connect(address)).await.unwrap();
     }
 
     #[tokio::test]

@@ -1,11 +1,13 @@
 //! Compares an HTTP response with what a check expects. The body is examined as it arrives, and is not stored.
 
 use std::io;
+use std::time::Duration;
 
 use http_body_util::BodyExt as _;
 use hyper::Response;
 use hyper::body::Incoming;
 use phalanx_config::{ExpectedResponse, shown};
+use tokio::time::Instant;
 
 use super::check_failure::CheckFailure;
 
@@ -15,16 +17,30 @@ const MAX_BODY: usize = 1 << 20;
 /// The bytes from the start of a body that a failure quotes.
 const QUOTED: usize = 60;
 
-/// Checks the status, and reads as much of the body as is needed to decide.
+/// After its verdict, a check waits this long for the end of the body, and reads this much of it. A check ends with a RST,
+/// and a server such as Patroni logs an error if that arrives between its writes of the header and the body.
+const REST_WITHIN: Duration = Duration::from_millis(200);
+const MAX_REST: usize = 16 << 10;
+
+/// Checks the status and the body. The rest of a short body is read too, but it changes no verdict.
 pub(super) async fn verify(
     response: Response<Incoming>,
     expected: &ExpectedResponse,
+    deadline: Instant,
 ) -> Result<(), CheckFailure> {
     let found = response.status().as_u16();
+    let mut body = response.into_body();
+    let verdict = judge(found, &mut body, expected).await;
+    let _ = tokio::time::timeout_at(deadline.min(Instant::now() + REST_WITHIN), discard_rest(body)).await;
+    verdict
+}
+
+/// Reads as much of the body as is needed to decide.
+async fn judge(found: u16, body: &mut Incoming, expected: &ExpectedResponse) -> Result<(), CheckFailure> {
     if !expected.statuses.contains(found) {
         return Err(CheckFailure::Status { found, expected: expected.statuses.clone() });
     }
-    let (mut body, mut scan) = (response.into_body(), BodyScan::new(expected));
+    let mut scan = BodyScan::new(expected);
     while scan.needs_more()
         && let Some(frame) = body.frame().await
     {
@@ -33,6 +49,15 @@ pub(super) async fn verify(
         }
     }
     scan.mismatch().map_or(Ok(()), |reason| Err(CheckFailure::Content(reason)))
+}
+
+async fn discard_rest(mut body: Incoming) {
+    let mut length = 0;
+    while length < MAX_REST
+        && let Some(Ok(frame)) = body.frame().await
+    {
+        length += frame.data_ref().map_or(0, |data| data.len());
+    }
 }
 
 struct BodyScan<'a> {

@@ -53,6 +53,10 @@ fn for_machine(text: &str, id: u32, directory: &Path) -> String {
         .replace("/usr/lib/postgresql/15/bin", programs().to_str().unwrap())
 }
 
+fn patroni_log(directory: &Path, id: u32) -> PathBuf {
+    directory.join(format!("patroni{id}.log"))
+}
+
 /// etcd, Patroni and its server on one machine. All end when this is dropped.
 struct Database {
     _etcd: KillOnDrop,
@@ -70,7 +74,8 @@ impl Database {
         let mut etcd = Command::new("etcd");
         etcd.args(arguments("etcd ", adapt)).stderr(Stdio::null());
         let mut patroni = as_postgres("/usr/bin/patroni");
-        patroni.arg(&file).current_dir(directory).env("PATRONI_LOG_LEVEL", "ERROR");
+        patroni.arg(&file).current_dir(directory).env("PATRONI_LOG_LEVEL", "WARNING");
+        patroni.stderr(std::fs::File::create(patroni_log(directory, id)).unwrap());
         Self {
             _etcd: KillOnDrop(site.host(id).spawn(&mut etcd).expect("etcd starts")),
             patroni: KillOnDrop(site.host(id).spawn(&mut patroni).expect("Patroni starts")),
@@ -203,6 +208,11 @@ fn recipe_survives_a_switchover_and_power_losses() {
     within(PATIENCE, POLL, "there is no problem", || site.daemons.phalanx(1, &["problems"]).status.success());
     site.daemons.run_ok(1, &["doctor"]);
     site.daemons.run_ok(1, &["services"]);
+
+    for id in site.daemons.ids() {
+        let log = std::fs::read_to_string(patroni_log(directory.path(), id)).unwrap();
+        assert!(!log.contains("during processing of request"), "a health check has broken off: {log}");
+    }
 
     println!("a switchover to a machine without the VIP");
     let services = site.daemons.ask(1, "/v1/services");

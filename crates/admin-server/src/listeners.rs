@@ -61,7 +61,12 @@ impl Listener for Tcp {
                 // Nagle's algorithm would hold the first response back until the session tickets are acknowledged.
                 stream.set_nodelay(true)?;
                 let stream = credentials.acceptor().accept(stream).await?;
-                return Ok(Client { stream: Box::new(stream), peer, router: router.clone(), allows_half_close: false });
+                return Ok(Client {
+                    stream: Box::new(stream),
+                    peer,
+                    router: router.clone(),
+                    allows_half_close: false,
+                });
             }
         }
         Ok(Client { stream: Box::new(stream), peer, router: self.plain.clone(), allows_half_close: true })
@@ -104,7 +109,12 @@ impl Listener for Unix {
         // Only local accounts are looked up, because a directory service can be slow or down.
         let accounts = tokio::fs::read_to_string("/etc/passwd").await.unwrap_or_default();
         let user = stream.peer_cred().ok().map(|peer| user_name(&accounts, peer.uid()));
-        Ok(Client { stream: Box::new(stream), peer: Peer::Unix { user }, router: self.router.clone(), allows_half_close: false })
+        Ok(Client {
+            stream: Box::new(stream),
+            peer: Peer::Unix { user },
+            router: self.router.clone(),
+            allows_half_close: false,
+        })
     }
 }
 

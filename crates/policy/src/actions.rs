@@ -24,9 +24,7 @@ use super::server_roles::served_only_by;
 pub(super) const FORCE_HINT: &str = "; use --force to proceed anyway";
 
 /// Returns the words for the new connections that a drained backend of these services still gets.
-pub fn drain_exception<'a>(
-    services: impl IntoIterator<Item = &'a ServiceSpec>,
-) -> &'static str {
+pub fn drain_exception<'a>(services: impl IntoIterator<Item = &'a ServiceSpec>) -> &'static str {
     let keeps_clients = services.into_iter().any(|service| service.affinity_timeout.is_some());
     if keeps_clients { ", except those of its clients within affinity_timeout" } else { "" }
 }
@@ -76,10 +74,7 @@ impl Actions<'_> {
         self.prepare_override(order, OverrideValue::Drain)
     }
 
-    pub fn prepare_weight(
-        &self,
-        order: &Order,
-    ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+    pub fn prepare_weight(&self, order: &Order) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         refuse_if(order.deadline_ms.is_some(), "deadline_ms", "only a drain takes a deadline; omit it")?;
         refuse_if(
             order.site.is_some(),
@@ -250,10 +245,7 @@ impl Actions<'_> {
         Ok((done, warning))
     }
 
-    pub fn prepare_undrain(
-        &self,
-        order: &Order,
-    ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+    pub fn prepare_undrain(&self, order: &Order) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         if let Some(site) = &order.site {
             return self.prepare_site_undrain(order, site);
         }

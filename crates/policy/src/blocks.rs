@@ -15,10 +15,7 @@ const SHORTEST_IPV4: u8 = 8;
 const SHORTEST_IPV6: u8 = 16;
 
 impl Actions<'_> {
-    pub fn prepare_block(
-        &self,
-        order: &BlockOrder,
-    ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+    pub fn prepare_block(&self, order: &BlockOrder) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         let (prefix, lasts) = (prefix(order)?, time(order.for_ms, "for_ms")?);
         let service = order
             .service
@@ -69,10 +66,7 @@ impl Actions<'_> {
         Ok((vec![request], Done { done, warnings: warnings.collect(), ..Done::default() }))
     }
 
-    pub fn prepare_unblock(
-        &self,
-        order: &BlockOrder,
-    ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+    pub fn prepare_unblock(&self, order: &BlockOrder) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         refuse_if(
             order.for_ms.is_some(),
             "for_ms",

@@ -51,12 +51,7 @@ pub fn readmit(
 }
 
 /// Returns true if the backend is ejected.
-pub fn is_ejected(
-    now: Instant,
-    service: &ServiceSpec,
-    backend: &BackendSpec,
-    overrides: &Overrides,
-) -> bool {
+pub fn is_ejected(now: Instant, service: &ServiceSpec, backend: &BackendSpec, overrides: &Overrides) -> bool {
     overrides.get(now, &subject(service, backend)).is_some_and(|set| set.cause() == Some(Cause::Ejection))
 }
 

@@ -58,11 +58,7 @@ impl LostMembers {
     }
 
     /// Removes the members that will not return.
-    pub fn poll_forgotten(
-        &mut self,
-        now: Instant,
-        view: &ClusterView,
-    ) -> Vec<(MemberId, Forgotten)> {
+    pub fn poll_forgotten(&mut self, now: Instant, view: &ClusterView) -> Vec<(MemberId, Forgotten)> {
         let mut forgotten = Vec::new();
         self.0.retain(|id, lost| {
             let mut others =

@@ -28,10 +28,7 @@ pub fn list(names: &[String]) -> String {
 }
 
 /// Finds a service by its name.
-pub fn service<'a>(
-    services: &'a [ServiceSpec],
-    name: &str,
-) -> Result<&'a ServiceSpec, Refusal> {
+pub fn service<'a>(services: &'a [ServiceSpec], name: &str) -> Result<&'a ServiceSpec, Refusal> {
     services.iter().find(|one| one.name == name).ok_or_else(|| {
         let all: Vec<String> = services.iter().map(|service| service.name.clone()).collect();
         Refusal::Unknown(
@@ -145,11 +142,7 @@ pub fn member(view: &ClusterView, id: u32) -> Result<&MemberView, Refusal> {
 
 /// Finds the active overrides that match the request, unless they belong to several services and it names no host. Their subjects may have
 /// left the configuration or the view.
-pub fn overridden_subjects(
-    overrides: &Overrides,
-    now: Instant,
-    order: &Order,
-) -> Vec<Subject> {
+pub fn overridden_subjects(overrides: &Overrides, now: Instant, order: &Order) -> Vec<Subject> {
     let name =
         order.backend.as_ref().or(order.host.as_ref()).and_then(|name| name.parse::<BackendKey>().ok());
     let is_match = |subject: &&Subject| match subject {

@@ -62,10 +62,7 @@ pub fn excuse_foreign_backends(configured: &Configured, backends: &mut [Destinat
 }
 
 /// Returns how the VIPs of Kubernetes Services may be advertised.
-pub fn restrictions(
-    file: &Config,
-    configured: &Configured,
-) -> BTreeMap<IpAddr, Restriction> {
+pub fn restrictions(file: &Config, configured: &Configured) -> BTreeMap<IpAddr, Restriction> {
     let mut restrictions = BTreeMap::new();
     for vip in configured.kubernetes_services().iter().map(|service| service.address) {
         let pool = file.kubernetes.as_ref().and_then(|kubernetes| kubernetes.pool_of(vip));

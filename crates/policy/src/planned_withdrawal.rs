@@ -87,12 +87,7 @@ impl Wait {
     }
 
     /// Advances the stage, and returns why the wait ends, if it does.
-    pub fn advance(
-        &mut self,
-        now: Instant,
-        traffic: &ClientTraffic,
-        has_successor: bool,
-    ) -> Option<WaitEnd> {
+    pub fn advance(&mut self, now: Instant, traffic: &ClientTraffic, has_successor: bool) -> Option<WaitEnd> {
         let end = if traffic.has_gone(now, self.since) {
             WaitEnd::Silence
         } else if !has_successor {

@@ -183,11 +183,7 @@ impl ProvisionalDrains {
     }
 
     /// Returns the backends to ask all live peers about, if a query is due. [`Self::handle_votes`] must follow.
-    pub fn poll_query(
-        &mut self,
-        now: Instant,
-        overrides: &Overrides,
-    ) -> Option<Vec<ServiceBackend>> {
+    pub fn poll_query(&mut self, now: Instant, overrides: &Overrides) -> Option<Vec<ServiceBackend>> {
         if self.query.is_some() || self.queried_at.is_some_and(|at| now < at + QUERY_EVERY) {
             return None;
         }
@@ -276,10 +272,7 @@ impl ProvisionalDrains {
 
     /// Returns the backends beside which another server may have taken writes. Each stays among them until an operator
     /// drains or undrains it.
-    pub fn poll_disputed(
-        &mut self,
-        overrides: &Overrides,
-    ) -> Vec<(ServiceBackend, Dispute)> {
+    pub fn poll_disputed(&mut self, overrides: &Overrides) -> Vec<(ServiceBackend, Dispute)> {
         self.disputes.retain(|key, (_, known)| {
             let is_settled = operator_version(overrides, key).is_some_and(|latest| Some(latest) != *known);
             (self.backends.contains_key(key) || self.foreign.contains_key(key)) && !is_settled
@@ -312,7 +305,8 @@ pub fn provisional(cause: Cause, drains: Vec<OverrideRequest>) -> Vec<OverrideRe
 /// Returns true if the member must report every SYN of the service, to know which backend it has chosen. With source NAT or
 /// least connections, the other holder forwards that SYN, and counts it.
 pub fn needs_every_choice(service: &ServiceSpec) -> bool {
-    service.has_manual_recovery() && (service.source.is_some() || service.balance == Balance::LeastConnections)
+    service.has_manual_recovery()
+        && (service.source.is_some() || service.balance == Balance::LeastConnections)
 }
 
 /// Returns the key of a backend's traffic totals.

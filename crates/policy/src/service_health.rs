@@ -17,11 +17,7 @@ pub struct SiteState<'a> {
 
 impl SiteState<'_> {
     /// Returns `None` for an unknown name. A member that is not ready may lack services, so it knows of no unknown name.
-    pub fn service_health(
-        &self,
-        name: &str,
-        backends: BackendCondition,
-    ) -> Option<ServiceHealth> {
+    pub fn service_health(&self, name: &str, backends: BackendCondition) -> Option<ServiceHealth> {
         let reason = if self.is_ready {
             self.obstacle(self.services.iter().find(|service| service.name == name)?, backends)
         } else {

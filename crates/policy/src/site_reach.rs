@@ -238,10 +238,7 @@ pub(super) fn site_that_explains(
 }
 
 /// Rewords a problem that only members of other sites report, so that no reader takes "this member" for the one asked.
-pub fn name_reporters(
-    problem: &mut ClusterProblem,
-    is_elsewhere: impl Fn(MemberId) -> bool,
-) {
+pub fn name_reporters(problem: &mut ClusterProblem, is_elsewhere: impl Fn(MemberId) -> bool) {
     if !problem.seen_by.iter().all(|id| is_elsewhere(MemberId(*id))) {
         return;
     }

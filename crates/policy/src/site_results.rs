@@ -139,11 +139,7 @@ pub fn add_service(own: &mut ServiceStatus, other: &ServiceStatus, is_foreign: b
 
 /// Removes the counts of the backends whose connections may be at one of the `absent` sites of their service. A site that is
 /// cut off has no working connection to a backend on this side.
-pub fn hide_unknown_usage(
-    status: &mut ServiceStatus,
-    service: &ServiceSpec,
-    absent: &BTreeSet<&str>,
-) {
+pub fn hide_unknown_usage(status: &mut ServiceStatus, service: &ServiceSpec, absent: &BTreeSet<&str>) {
     if absent.is_empty() {
         return;
     }

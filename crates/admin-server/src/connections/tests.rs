@@ -195,7 +195,8 @@ async fn half_close_cancels_a_request_only_where_changes_are_accepted() {
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 
     let (listener, stream) = connected().await;
-    let response = response_after_half_close(Tcp { listener, plain: router.clone(), tls: None }, stream).await;
+    let response =
+        response_after_half_close(Tcp { listener, plain: router.clone(), tls: None }, stream).await;
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 
     let directory = tempfile::tempdir().unwrap();

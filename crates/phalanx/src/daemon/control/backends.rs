@@ -48,7 +48,8 @@ pub(crate) fn planned(config: &Config, services: &EffectiveServices) -> Vec<Serv
             reset_linger: service.reset_linger,
             half_open: service.half_open_timeout,
             fragment: service.fragment,
-            replicate_syn: (config.cluster.owner_site == OwnerSite::Entry && prefers_site(config, service)) || needs_every_choice(service),
+            replicate_syn: (config.cluster.owner_site == OwnerSite::Entry && prefers_site(config, service))
+                || needs_every_choice(service),
         },
         backends: service.backends.iter().map(|backend| service.backend_id(backend)).collect(),
         previous: service.previous_id(),

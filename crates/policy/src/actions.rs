@@ -49,19 +49,28 @@ impl Target<'_> {
 
 /// The state against which an action is validated.
 pub struct Actions<'a> {
+    /// This member.
     pub local: MemberId,
+    /// The members that share its rows.
     pub view: &'a View,
+    /// The members of all sites.
     pub cluster: Arc<ClusterView>,
     /// Each site has its own row table.
     pub has_local_sites: bool,
+    /// The services in force.
     pub effective: &'a Effective,
+    /// The overrides in force.
     pub exchange: &'a OverrideExchange,
+    /// This member's results of the checks.
     pub health: &'a HealthTable,
+    /// The sites of which no member responds.
     pub unreachable_sites: Vec<String>,
+    /// The time of the request.
     pub now: Instant,
 }
 
 impl Actions<'_> {
+    /// Returns the overrides for `phalanx drain`, and its result.
     pub fn prepare_drain(
         &self,
         order: &Order,
@@ -74,6 +83,7 @@ impl Actions<'_> {
         self.prepare_override(order, OverrideValue::Drain)
     }
 
+    /// Returns the overrides for `phalanx weight`, and its result.
     pub fn prepare_weight(&self, order: &Order) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         refuse_if(order.deadline_ms.is_some(), "deadline_ms", "only a drain takes a deadline; omit it")?;
         refuse_if(
@@ -245,6 +255,7 @@ impl Actions<'_> {
         Ok((done, warning))
     }
 
+    /// Returns the overrides for `phalanx undrain`, and its result.
     pub fn prepare_undrain(&self, order: &Order) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         if let Some(site) = &order.site {
             return self.prepare_site_undrain(order, site);

@@ -15,6 +15,7 @@ const SHORTEST_IPV4: u8 = 8;
 const SHORTEST_IPV6: u8 = 16;
 
 impl Actions<'_> {
+    /// Returns the overrides for `phalanx block`, and its result.
     pub fn prepare_block(&self, order: &BlockOrder) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         let (prefix, lasts) = (prefix(order)?, time(order.for_ms, "for_ms")?);
         let service = order
@@ -66,6 +67,7 @@ impl Actions<'_> {
         Ok((vec![request], Done { done, warnings: warnings.collect(), ..Done::default() }))
     }
 
+    /// Returns the overrides for `phalanx unblock`, and its result.
     pub fn prepare_unblock(&self, order: &BlockOrder) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         refuse_if(
             order.for_ms.is_some(),

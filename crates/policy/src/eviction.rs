@@ -29,8 +29,11 @@ pub enum Ground {
 /// What a member knows about the backends.
 #[derive(Clone, Copy)]
 pub struct Evidence<'a> {
+    /// The time of the decision.
     pub now: Instant,
+    /// This member's results of the checks.
     pub health: &'a HealthTable,
+    /// The overrides in force.
     pub overrides: &'a Overrides,
     /// See [`dead_machines`].
     pub dead_machines: &'a BTreeSet<MemberId>,

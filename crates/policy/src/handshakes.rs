@@ -45,6 +45,7 @@ impl SilentBackends {
         self.0.retain(|backend, (_, last)| now < *last + SILENT_WITHIN && is_in_use(backend));
     }
 
+    /// The backends that count as silent.
     pub fn backends(&self) -> impl Iterator<Item = ServiceBackend> {
         self.0.iter().filter(|(_, (count, _))| *count >= SILENT_SYNS).map(|(backend, _)| *backend)
     }
@@ -54,13 +55,16 @@ type ByService = BTreeMap<ServiceKey, Vec<(BackendKey, Evidence)>>;
 
 /// The members' evidence about the services that member `local` suspects.
 pub struct Reports {
+    /// This member.
     pub local: MemberId,
+    /// This member's evidence.
     pub own: Vec<(ServiceBackend, Evidence)>,
     /// The services whose evidence in `own` includes refusals. Those have come back from the backend, and a member that
     /// gets no packets from the router counts them without any completion. They show no fault of its path.
     pub refused: BTreeSet<ServiceKey>,
     /// See [`SilentBackends`].
     pub silent: BTreeSet<ServiceBackend>,
+    /// The evidence of each peer that has replied.
     pub peers: Vec<Vec<(ServiceBackend, Evidence)>>,
     /// Every member has replied.
     pub is_complete: bool,
@@ -71,9 +75,11 @@ pub struct Reports {
 pub struct Findings {
     /// What fails, as a service's name or one of its backends, with the problem's detail.
     pub failures: BTreeMap<(String, Option<BackendKey>), String>,
+    /// The backends to eject, by service.
     pub ejections: Vec<(ServiceKey, BTreeSet<BackendKey>)>,
 }
 
+/// Judges each service's handshakes.
 pub fn judge_services(
     now: Instant,
     services: &[ServiceSpec],

@@ -28,12 +28,14 @@ struct Lost {
 /// Why a lost member is no longer listed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Forgotten {
+    /// It has been listed for the longest time allowed.
     Expired,
     /// This active member has its name or its address.
     ReplacedBy(MemberId),
 }
 
 impl LostMembers {
+    /// Lists a member as lost.
     pub fn insert(
         &mut self,
         now: Instant,

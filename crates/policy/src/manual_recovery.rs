@@ -21,10 +21,14 @@ pub struct ManualRecovery {
 
 /// What the checks of one backend have shown.
 pub struct CheckHistory {
-    pub(super) backend: ServiceBackend,
-    pub(super) failures: u64,
-    pub(super) failing_since: Option<Instant>,
-    pub(super) last_success_at: Option<Instant>,
+    /// The backend.
+    pub backend: ServiceBackend,
+    /// The number of its failed checks.
+    pub failures: u64,
+    /// The end of the first failed check since one passed.
+    pub failing_since: Option<Instant>,
+    /// When a check last passed.
+    pub last_success_at: Option<Instant>,
 }
 
 impl From<&BackendCheck> for CheckHistory {
@@ -39,6 +43,7 @@ impl From<&BackendCheck> for CheckHistory {
 }
 
 impl ManualRecovery {
+    /// The backends on which the members must agree.
     pub const fn failed(&self) -> &BTreeSet<ServiceBackend> {
         &self.failed
     }

@@ -27,10 +27,12 @@ pub struct ClientTraffic {
     seen_at: Option<Instant>,
     /// The longest recent pause, and when it ended.
     pause: Option<(Duration, Instant)>,
+    /// The recent rate of the clients' packets.
     pub packets_per_second: u64,
 }
 
 impl ClientTraffic {
+    /// Takes a sample of the forwarder's counters.
     pub fn handle_counters(&mut self, now: Instant, counters: &Counters) {
         let others =
             [Outcome::Passed, Outcome::Echo, Outcome::NatReply].map(|outcome| counters.outcome(outcome));
@@ -67,6 +69,7 @@ impl ClientTraffic {
 /// A member's wait for the routers.
 #[derive(Clone, Copy, Debug)]
 pub struct Wait {
+    /// The stage that the withdrawal has reached.
     pub stage: Shutdown,
     since: Instant,
     stage_since: Instant,
@@ -75,13 +78,16 @@ pub struct Wait {
 /// Why a member stops waiting for the routers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitEnd {
+    /// The clients' packets have stopped.
     Silence,
     /// No other member advertises, so the traffic has nowhere to go.
     NoSuccessor,
+    /// The time limit has passed.
     Limit,
 }
 
 impl Wait {
+    /// Begins the wait at its first stage.
     pub const fn new(now: Instant) -> Self {
         Self { stage: Shutdown::Lengthened, since: now, stage_since: now }
     }

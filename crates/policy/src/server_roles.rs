@@ -10,6 +10,7 @@ use phalanx_health::HealthTable;
 /// What the members' offers and the view say about the roles of their servers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Roles {
+    /// The members that are leaving.
     pub leaving: BTreeSet<MemberId>,
     /// For each service with one active member: the members in the order of preference, those with usable servers first.
     pub preference: BTreeMap<ServiceKey, Vec<MemberId>>,

@@ -8,10 +8,13 @@ use phalanx_health::HealthTable;
 pub struct SiteState<'a> {
     /// Empty if the member has no site.
     pub site: &'a str,
+    /// The member is ready.
     pub is_ready: bool,
+    /// Its site is drained.
     pub is_drained: bool,
     /// The services of all sites, with their overrides applied.
     pub services: &'a [ServiceSpec],
+    /// Its results of the checks.
     pub health: &'a HealthTable,
 }
 

@@ -29,7 +29,9 @@ const EFFECTS: [Code; 10] = [
 /// A present or lost member, as this one sees it.
 #[derive(Clone, Debug)]
 pub struct SiteMember {
+    /// Its ID.
     pub id: MemberId,
+    /// The name of its site.
     pub site: String,
     /// `Down` if it is lost.
     pub liveness: Liveness,
@@ -55,7 +57,9 @@ pub fn report_lifetime(sites: usize) -> Duration {
 
 /// What a member knows first-hand.
 pub struct SiteReach<'a> {
+    /// This member's site.
     pub own_site: &'a str,
+    /// The known members, live or lost.
     pub members: Vec<SiteMember>,
     /// The sites that services name, or none once this member has seen a member of another site. Until then, it cannot tell
     /// a stopped site from a cut WAN.

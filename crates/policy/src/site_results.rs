@@ -10,6 +10,7 @@ use crate::site_replies::SiteReply;
 /// Each site's name, and its reply if it sent one.
 type Replies = Vec<(String, Option<SiteReply>)>;
 
+/// Converts an action's result for the member that has asked for it.
 pub fn reply_of(result: Result<Done, Refusal>) -> SiteReply {
     match result {
         Ok(done) => SiteReply::Done(Box::new(done)),

@@ -14,7 +14,9 @@ pub(super) const WAIT_LIMIT: Duration = Duration::from_secs(30);
 /// The state of a member whose site's drain has ended.
 #[derive(Clone, Copy, Debug)]
 pub struct SiteReturn<'a> {
+    /// This member.
     pub local: MemberId,
+    /// The members that share its rows.
     pub view: &'a View,
     /// The weight that the member asks for.
     pub weight: u32,

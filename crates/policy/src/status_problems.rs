@@ -20,33 +20,48 @@ const CERTIFICATE_NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
 
 /// The member's state at one time.
 pub struct Snapshot<'a> {
+    /// The time of day.
     pub wall_clock: SystemTime,
+    /// The members that share the rows.
     pub view: &'a View,
+    /// The services in force.
     pub services: &'a [ServiceSpec],
+    /// The overrides in force.
     pub overrides: &'a Overrides,
+    /// The results of the checks.
     pub health: &'a HealthTable,
     /// The member leaves its flows to a peer, and so picks no backends.
     pub defers: bool,
     /// See [`phalanx_status::Readiness::faults`].
     pub faults: Vec<(Code, String)>,
+    /// The VIPs that are not advertised, each with the reason.
     pub unadvertised: Vec<(IpAddr, String)>,
+    /// The members that lack the latest catalog.
     pub lagging: Vec<LaggingMember>,
+    /// The descriptions of the catalog's conflicts.
     pub conflicts: Vec<String>,
     /// Why the latest reload was refused.
     pub reload_error: Option<String>,
+    /// When the admin API's certificate expires.
     pub certificate_expiry: Option<SystemTime>,
+    /// The backends that fail their checks.
     pub failed: &'a [FailedBackend],
 }
 
 /// A backend that fails its health checks.
 #[derive(Clone)]
 pub struct FailedBackend {
+    /// The key and name of its service.
     pub service: (ServiceKey, String),
+    /// Its address and port.
     pub backend: BackendKey,
     /// The backend's name and address, for people.
     pub label: String,
+    /// It is drained too.
     pub is_drained: bool,
+    /// Why its check fails.
     pub reason: String,
+    /// When it became unhealthy, in milliseconds since the epoch.
     pub since_ms: u64,
 }
 
@@ -72,6 +87,7 @@ impl HealthSource<'_> {
     }
 }
 
+/// Returns all that is wrong in the snapshot.
 pub fn conditions(now: Instant, snapshot: Snapshot<'_>) -> Vec<Condition> {
     let Snapshot { view, services, overrides, health, .. } = snapshot;
     let mut found = Vec::new();

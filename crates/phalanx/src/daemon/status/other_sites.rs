@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use phalanx_admin::{Action, Done, Explain, FlowQuery, Freshness, Members, Order, RebalanceOrder, Refusal};
+use phalanx_admin::{Action, Done, Explain, FlowQuery, Freshness, Order, RebalanceOrder, Refusal};
 use phalanx_config::{DocumentFormat, ServiceSpec, Validator, counted};
 use phalanx_flow::MemberId;
 

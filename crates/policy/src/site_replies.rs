@@ -18,16 +18,18 @@ pub enum SiteReply {
     Refused(String),
     /// The site accepts the action only with `force`.
     NeedsForce {
-/// The code of the reason.
-reason: String,
-/// The sentence for the operator.
-message: String },
+        /// The code of the reason.
+        reason: String,
+        /// The sentence for the operator.
+        message: String,
+    },
     /// The results of probing new addresses.
     Addresses {
-/// The findings that refuse the change.
-conflicts: Vec<String>,
-/// The other findings.
-warnings: Vec<String> },
+        /// The findings that refuse the change.
+        conflicts: Vec<String>,
+        /// The other findings.
+        warnings: Vec<String>,
+    },
 }
 
 /// What only a site's own members know about it.

@@ -8,10 +8,7 @@ use phalanx_flow::BackendId;
 use phalanx_status::{Code, Condition, Severity, Subject, condition};
 
 /// Returns a condition for each backend that has half of its sources in use.
-pub fn conditions(
-    services: &[ServiceSpec],
-    usage: &BTreeMap<BackendId, SourceUsage>,
-) -> Vec<Condition> {
+pub fn conditions(services: &[ServiceSpec], usage: &BTreeMap<BackendId, SourceUsage>) -> Vec<Condition> {
     let mut conditions = Vec::new();
     for (id, SourceUsage { records, capacity }) in usage.iter().filter(|(_, usage)| usage.is_high()) {
         let mut backends =

@@ -32,7 +32,6 @@ use super::status_problems::{FailedBackend, Snapshot, conditions};
 use super::{ejection, leave};
 
 mod provisional_drains;
-mod single_writer;
 mod site_displays;
 mod site_reach;
 

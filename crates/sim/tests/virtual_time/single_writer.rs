@@ -1,19 +1,26 @@
 //! A primary with `on_recovery = "manual"` and its spare, at three sites in virtual time, under random cuts and failures.
 //!
 //! The policies, the selection of backends and the exchange of overrides are the real code. The checks, the failure
-//! detector and the links are models, and the steps follow those of the control driver.
+//! detector and the links are models, and the steps follow those of the control driver. Each member checks at its own
+//! times and over its own path, so one alone may see a failure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use phalanx_config::AllDown;
+use phalanx_config::{AllDown, BackendSpec, Config, OnRecovery};
+use phalanx_control::overrides::{Cause, OverrideExchange, OverrideRequest};
 use phalanx_control::peer_replies::{NoReply, Replies};
-use phalanx_control::reset_agreement::{ResetAgreement, Vote};
-use phalanx_forwarder::{Totals, Traffic};
+use phalanx_control::reset_agreement::{ResetAgreement, ServiceBackend, Vote};
+use phalanx_flow::{MemberId, Method};
+use phalanx_forwarder::{BackendKey, Totals, Traffic};
+use phalanx_health::{Health, HealthTable};
+use phalanx_policy::manual_recovery::{CheckHistory, ManualRecovery};
+use phalanx_policy::provisional_drains::{ProvisionalDrains, needs_every_choice, provisional, route};
+use phalanx_services::{Configured, Effective};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
-
-use super::super::provisional_drains::{ProvisionalDrains, provisional, route};
-use super::*;
 
 const STEP: Duration = Duration::from_millis(250);
 const STEPS_PER_CHECK: u32 = 4;
@@ -34,6 +41,7 @@ enum Planted {
     Nothing,
     FirmDrainsIgnored,
     DisputesIgnored,
+    ChoicesNotCounted,
 }
 
 #[derive(Clone, Copy)]
@@ -70,6 +78,8 @@ struct World {
     members: Vec<Member>,
     cuts: BTreeSet<(usize, usize)>,
     is_primary_running: bool,
+    /// This member's path to the primary has failed.
+    lacks_primary: Option<usize>,
     spare_first_used: Option<Instant>,
     has_two_writers: bool,
 }
@@ -100,12 +110,15 @@ impl Check {
 }
 
 impl Member {
-    fn new(now: Instant, index: usize, serving_sites: &[&str]) -> Self {
+    fn new(now: Instant, index: usize, serving_sites: &[&str], method: Method) -> Self {
         let mut file: Config = phalanx_testkit::config::checked();
         file.cluster.owner_site = phalanx_config::OwnerSite::Local;
         SITES[MEMBER_SITES[index]].clone_into(&mut file.member.site);
         let service = &mut file.services[0];
-        service.method = Method::Gue;
+        service.method = method;
+        if method == Method::Snat {
+            service.source = Some("10.0.1.224/29".parse().unwrap());
+        }
         service.all_down = AllDown::Refuse;
         service.sites = serving_sites.iter().map(ToString::to_string).collect();
         let check = service.health.as_mut().unwrap();
@@ -115,7 +128,8 @@ impl Member {
         check.fall = RISE_AND_FALL;
         let first = service.backends[0].clone();
         let spec = |at: usize| BackendSpec {
-            address: backend(at).address,
+            address: address(at),
+            port: Some(80).filter(|_| method == Method::Snat),
             site: SITES[BACKEND_SITES[at]].to_owned(),
             spare: at == 1,
             ..first.clone()
@@ -173,7 +187,7 @@ impl Member {
     }
 
     fn vote(&self, (_, key): &ServiceBackend) -> Vote {
-        match self.checks[usize::from(*key == backend(1))].health {
+        match self.checks[usize::from(key.address == address(1))].health {
             _ if self.effective.services.is_empty() => Vote::Abstain,
             Health::Unhealthy => Vote::Unhealthy,
             _ => Vote::NotUnhealthy,
@@ -182,9 +196,10 @@ impl Member {
 }
 
 impl World {
-    fn new(serving_sites: &[&str], planted: Planted) -> Self {
+    fn new(serving_sites: &[&str], method: Method, planted: Planted) -> Self {
         let now = Instant::now();
-        let members = (0..MEMBER_SITES.len()).map(|index| Member::new(now, index, serving_sites)).collect();
+        let members =
+            (0..MEMBER_SITES.len()).map(|index| Member::new(now, index, serving_sites, method)).collect();
         let mut world = Self {
             now,
             steps: 0,
@@ -192,6 +207,7 @@ impl World {
             members,
             cuts: BTreeSet::new(),
             is_primary_running: true,
+            lacks_primary: None,
             spare_first_used: None,
             has_two_writers: false,
         };
@@ -208,11 +224,16 @@ impl World {
     }
 
     fn reaches_backend(&self, index: usize, at: usize) -> bool {
-        (at == 1 || self.is_primary_running) && self.passes(MEMBER_SITES[index], BACKEND_SITES[at])
+        let has_primary = self.is_primary_running && self.lacks_primary != Some(index);
+        (at == 1 || has_primary) && self.passes(MEMBER_SITES[index], BACKEND_SITES[at])
     }
 
     fn run(&mut self, seconds: u32) {
-        for _ in 0..seconds * 4 {
+        self.run_steps(seconds * 4);
+    }
+
+    fn run_steps(&mut self, steps: u32) {
+        for _ in 0..steps {
             self.now += STEP;
             self.steps += 1;
             for index in 0..self.members.len() {
@@ -223,17 +244,24 @@ impl World {
         }
     }
 
-    /// Has a client connect through a member.
+    /// Has a client connect in a row that this member owns. With source NAT, the row's backup forwards the SYN, and counts it.
     fn connect(&mut self, index: usize) {
         let member = &mut self.members[index];
         let Some(service) = member.effective.services.first().filter(|_| member.is_running) else { return };
         let Some(at) = member.health.usable(service).weights.iter().position(|weight| *weight > 0) else {
             return;
         };
-        member
-            .traffic
-            .add(route(service, &service.backends[at]), Traffic { connections: 1, ..Traffic::default() });
-        if !self.reaches_backend(index, at) {
+        let route = route(service, &service.backends[at]);
+        if needs_every_choice(service) && self.planted != Planted::ChoicesNotCounted {
+            member.traffic.add_choices(route, 1);
+        }
+        let backup = member.connected.iter().find(|peer| MEMBER_SITES[**peer] == MEMBER_SITES[index]);
+        let sender = *backup.filter(|_| service.method == Method::Snat).unwrap_or(&index);
+        if !self.members[sender].is_running {
+            return;
+        }
+        self.members[sender].traffic.add(route, Traffic { connections: 1, ..Traffic::default() });
+        if !self.reaches_backend(sender, at) {
             return;
         }
         if at == 1 {
@@ -261,7 +289,9 @@ impl World {
                 replies.iter().filter(|(_, reply)| reply.is_ok()).count() + 1 < MEMBER_SITES.len();
             let member = &mut self.members[index];
             member.agreement.handle_replies(now, &replies);
-            let checks = || (0..2).map(|at| member.checks[at].history((asked[0].0, backend(at)))).collect();
+            let backends = member.effective.services.iter().flat_map(|service| &service.backends);
+            let history = |(spec, check): (&BackendSpec, Check)| check.history((asked[0].0, spec.key()));
+            let checks = || backends.zip(member.checks).map(history).collect();
             let drains =
                 member.recovery.poll_drains(|one| member.agreement.is_agreed(one), is_member_missing, checks);
             self.set(index, if is_member_missing { provisional(Cause::Failure, drains) } else { drains });
@@ -320,7 +350,7 @@ impl World {
         member.drains.handle_peers(self.now, SITES[MEMBER_SITES[index]], &responsive, &known);
         let check = |service, id| {
             let key = BackendKey::of(&id);
-            Some(member.checks[usize::from(key == backend(1))].history((service, key)))
+            Some(member.checks[usize::from(key.address == address(1))].history((service, key)))
         };
         let failovers = member
             .drains
@@ -364,23 +394,34 @@ impl World {
     }
 }
 
+/// The address of the primary, or with 1 of the spare.
+fn address(at: usize) -> IpAddr {
+    [10, 0, 2, 21 + at as u8].into()
+}
+
 /// Plays one seed. Returns true if the primary took a connection after the spare, and no member reports that.
 fn has_unreported_second_writer(seed: u64, planted: Planted) -> bool {
     let mut rng = StdRng::seed_from_u64(seed);
     let serving_sites = [&["a"][..], &["a", "b"], &["a", "b", "c"]][seed as usize % 3];
-    let mut world = World::new(serving_sites, planted);
+    let method = if rng.random() { Method::Snat } else { Method::Gue };
+    let mut world = World::new(serving_sites, method, planted);
     world.members[3].is_running = rng.random();
-    let connect_rate = [0.03, 0.3, 1.0][rng.random_range(0..3)];
+    let connect_rate = [0.01, 0.1, 1.0][rng.random_range(0..3)];
+    let cut_rate = [0.0, 0.4, 0.4][rng.random_range(0..3)];
     for _ in 0..4 {
-        world.cuts = [(0, 1), (0, 2), (1, 2)].into_iter().filter(|_| rng.random_bool(0.4)).collect();
+        world.cuts = [(0, 1), (0, 2), (1, 2)].into_iter().filter(|_| rng.random_bool(cut_rate)).collect();
         world.is_primary_running = rng.random_bool(0.6);
-        for _ in 0..rng.random_range(3..25) {
-            world.run(1);
+        world.lacks_primary = Some(rng.random_range(0..MEMBER_SITES.len())).filter(|_| rng.random_bool(0.2));
+        // A short failure ends before every member's checks have found it.
+        let steps = if rng.random_bool(0.3) { rng.random_range(8..16) } else { rng.random_range(12..100) };
+        for _ in 0..steps {
+            world.run_steps(1);
             for index in (0..MEMBER_SITES.len()).filter(|_| rng.random_bool(connect_rate)) {
                 world.connect(index);
             }
         }
     }
+    world.lacks_primary = None;
     world.cuts.clear();
     world.is_primary_running = true;
     world.run(20);
@@ -389,7 +430,7 @@ fn has_unreported_second_writer(seed: u64, planted: Planted) -> bool {
 }
 
 fn seeds() -> std::ops::Range<u64> {
-    0..std::env::var("PHALANX_SITE_SEEDS").map_or(60, |count| count.parse().expect("a number"))
+    0..std::env::var("PHALANX_SITE_SEEDS").map_or(200, |count| count.parse().expect("a number"))
 }
 
 #[test]
@@ -401,16 +442,35 @@ fn no_second_writer_goes_unreported_under_random_cuts_and_failures() {
 
 /// Negative control.
 #[test]
-fn second_writer_is_found_without_firm_drains_or_disputes() {
-    for planted in [Planted::FirmDrainsIgnored, Planted::DisputesIgnored] {
-        assert!((0..200).any(|seed| has_unreported_second_writer(seed, planted)), "{planted:?}");
+fn second_writer_is_found_without_firm_drains_disputes_or_counted_choices() {
+    for planted in [Planted::FirmDrainsIgnored, Planted::DisputesIgnored, Planted::ChoicesNotCounted] {
+        assert!((0..1000).any(|seed| has_unreported_second_writer(seed, planted)), "{planted:?}");
+    }
+}
+
+#[test]
+fn failover_that_only_the_owner_has_seen_is_reported() {
+    for (planted, is_reported) in [(Planted::Nothing, true), (Planted::ChoicesNotCounted, false)] {
+        let mut world = World::new(&["a"], Method::Snat, planted);
+        world.is_primary_running = false;
+        while world.members[..2].iter().all(|member| member.checks[0].health == Health::Healthy) {
+            world.run_steps(1);
+        }
+        let owner = usize::from(world.members[0].checks[0].health == Health::Healthy);
+        world.connect(owner);
+        assert!(world.spare_first_used.is_some());
+        world.is_primary_running = true;
+        world.run(20);
+        world.connect(owner);
+        assert!(world.has_two_writers);
+        assert_eq!(world.is_disputed(), is_reported, "{planted:?}");
     }
 }
 
 #[test]
 fn failed_primary_stays_drained_while_a_member_of_its_site_is_down() {
     for (outage, has_client) in [(20, false), (4, true)] {
-        let mut world = World::new(&["a"], Planted::Nothing);
+        let mut world = World::new(&["a"], Method::Gue, Planted::Nothing);
         world.members[3].is_running = false;
         world.run(10);
         world.is_primary_running = false;
@@ -429,7 +489,7 @@ fn failed_primary_stays_drained_while_a_member_of_its_site_is_down() {
 fn cut_without_clients_leaves_no_drain_and_no_dispute() {
     for serving_sites in [&["a"][..], &["a", "b"]] {
         for cuts in [&[(0, 1)][..], &[(0, 1), (0, 2)]] {
-            let mut world = World::new(serving_sites, Planted::Nothing);
+            let mut world = World::new(serving_sites, Method::Gue, Planted::Nothing);
             world.cuts.extend(cuts);
             world.run(30);
             world.cuts.clear();

@@ -1,6 +1,7 @@
 //! Words the problem for each cause of a demotion.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use phalanx_config::ServiceSpec;
 use phalanx_fitness::Outage;
@@ -34,6 +35,8 @@ pub(super) fn backends_unreachable(
 }
 
 /// The problem of a member whose hand-offs reach no peer, and for which the `better` one has taken over.
+///
+/// The demotion has had its own delay. Until the member is unready it keeps its addresses, and its peers may cede theirs to it.
 pub(super) fn hand_offs_lost(better: MemberId) -> Condition {
     let detail = format!(
         "this member's hand-offs reach no other member, although gossip does, so member {} has taken over; \
@@ -41,6 +44,7 @@ pub(super) fn hand_offs_lost(better: MemberId) -> Condition {
         named(better)
     );
     condition!(Code::HandOffsBlocked, Severity::NotReady, "hand-offs reach no other member", detail, peer = %better)
+        .raise_after(Duration::ZERO)
 }
 
 /// The problem of a member whose replies are lost. It is not ready if a `better` peer has taken over.

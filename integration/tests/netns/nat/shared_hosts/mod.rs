@@ -1,6 +1,7 @@
 //! Method `snat` with servers on the members' own hosts, which listen only on their own addresses.
 
 mod patroni;
+mod recipes;
 
 use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
@@ -20,6 +21,7 @@ use super::echo::{Connection, Server};
 use super::network::{FAMILIES, Family, Network, ip};
 use super::{NatSite, web_backends, web_services};
 
+const PAGE: &str = include_str!("../../../../../docs/set-up/shared-machines.md");
 const PORT: u16 = 5000;
 const SERVER_PORT: u16 = 5432;
 /// The number of a host that is no member.
@@ -113,6 +115,13 @@ impl Machines {
             });
         }
     }
+}
+
+/// Returns the block of code on a page of the manual that contains `words`.
+fn block(page: &'static str, words: &str) -> &'static str {
+    let mut blocks = page.split("```").skip(1).step_by(2);
+    let block = blocks.find(|block| block.contains(words)).unwrap_or_else(|| panic!("no block has {words}"));
+    block.split_once('\n').expect("a language").1
 }
 
 fn server(family: Family, id: u32) -> SocketAddr {

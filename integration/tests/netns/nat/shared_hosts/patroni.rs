@@ -12,10 +12,9 @@ use phalanx_integration::{
     KillOnDrop, SOON, forwarder, open_directory, output, program, stdout_of, text, within,
 };
 
-use super::Machines;
+use super::{Machines, PAGE, block};
 use crate::nat::network::Family;
 
-const PAGE: &str = include_str!("../../../../../docs/set-up/shared-machines.md");
 const POLL: Duration = Duration::from_millis(500);
 /// Patroni promotes a replica after its `ttl` of 30 s.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -25,16 +24,9 @@ const NO_WATCHDOG: &str = "watchdog: { mode: \"off\" }\n";
 /// The time for which pgbench runs before each fault.
 const WARM_UP: Duration = Duration::from_secs(3);
 
-/// Returns the page's block of code that contains `words`.
-fn block(words: &str) -> &'static str {
-    let mut blocks = PAGE.split("```").skip(1).step_by(2);
-    let block = blocks.find(|block| block.contains(words)).unwrap_or_else(|| panic!("no block has {words}"));
-    block.split_once('\n').expect("a language").1
-}
-
 /// Returns the arguments of the page's command that begins with `start`.
 fn arguments(start: &str, adapt: impl Fn(&str) -> String) -> Vec<String> {
-    let lines = adapt(block(start)).replace("\\\n", "");
+    let lines = adapt(block(PAGE, start)).replace("\\\n", "");
     let line = lines.lines().find(|line| line.starts_with(start)).expect("the command");
     line.split_whitespace().skip(1).map(str::to_owned).collect()
 }
@@ -70,7 +62,7 @@ impl Database {
         let home = directory.join(format!("{id}-postgresql"));
         stdout_of(site.host(id), as_postgres("mkdir").arg("-p").arg(&home));
         let file = directory.join(format!("patroni{id}.yml"));
-        std::fs::write(&file, adapt(block("restapi:")) + NO_WATCHDOG).unwrap();
+        std::fs::write(&file, adapt(block(PAGE, "restapi:")) + NO_WATCHDOG).unwrap();
         let mut etcd = Command::new("etcd");
         etcd.args(arguments("etcd ", adapt)).stderr(Stdio::null());
         let mut patroni = as_postgres("/usr/bin/patroni");
@@ -200,7 +192,7 @@ fn recipe_survives_a_switchover_and_power_losses() {
     start_members(&mut site);
     let mut databases = [1, 2, 3].map(|id| Some(Database::start(&site, id, directory.path())));
     let services = directory.path().join("db.toml");
-    std::fs::write(&services, block("primary_only")).unwrap();
+    std::fs::write(&services, block(PAGE, "primary_only")).unwrap();
     site.daemons.run_ok(1, &["apply", services.to_str().unwrap()]);
     let first = primary(&site, None);
     until_complete(&site, first);

@@ -251,6 +251,24 @@ fn connections_survive_the_daemon_beside_their_server() {
     assert_alive(&connections, 100, "the member is gone");
 }
 
+/// The member that chooses the spare hands each SYN on to its peer, for which the primary works.
+#[test]
+fn failover_of_one_member_alone_is_disputed() {
+    let mut site = Machines::new(2);
+    let _servers = site.serve();
+    let health =
+        "health = { kind = \"tcp\", interval = \"500ms\", timeout = \"500ms\", on_recovery = \"manual\" }";
+    let both = services(&[11, 12], health).replace(".12\"", ".12\", spare = true");
+    site.start(&both[..both.rfind("[[service]]").expect("the service for IPv6")]);
+    let rule = "type filter hook input priority 0; ip saddr 10.0.1.12 tcp dport 5432 reject with tcp reset;";
+    nft(site.host(1), &format!("table ip checks {{ chain c {{ {rule} }}; }}"));
+    until("a client reaches the spare", || {
+        Connection::connect(&site.network.client, vip(Family::V4)).0.backend == server(Family::V4, 2)
+    });
+    nft(site.host(1), "delete table ip checks");
+    until("the failover is disputed", || site.daemons.problem_codes().contains("failover_disputed"));
+}
+
 #[test]
 fn last_machine_serves_alone() {
     let mut site = Machines::new(2);

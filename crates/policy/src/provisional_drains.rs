@@ -42,6 +42,9 @@ const MAX_PAUSE: Duration = Duration::from_secs(5);
 /// The interval between queries for the peers' votes. Clients use a spare meanwhile, which makes a provisional drain firm.
 const QUERY_EVERY: Duration = Duration::from_millis(500);
 
+/// A repeated override has the next free version above the one that it replaces, which is at most this much later.
+const MAX_REPEAT_STEP_MS: u64 = 16;
+
 /// What this member has seen of its peers, and of the backends that members may drain by themselves.
 #[derive(Default)]
 pub struct ProvisionalDrains {
@@ -232,7 +235,16 @@ impl ProvisionalDrains {
         local: MemberId,
         before: &Overrides,
         merged: &Overrides,
+        traffic: impl FnOnce() -> Totals,
     ) -> Review {
+        let traffic = LazyCell::new(traffic);
+        let version = |overrides: &Overrides, key| overrides.latest(&subject(key)).map(|set| set.version);
+        for (key, backend) in &mut self.backends {
+            // The backend may have got a connection since the last count.
+            if version(before, key) != version(merged, key) {
+                backend.count_connections(now, || &*traffic);
+            }
+        }
         let mut review = Review::default();
         let own = self.backends.iter().filter(|(key, _)| !self.foreign.contains_key(key));
         for (key, backend) in own.chain(&self.foreign) {
@@ -249,9 +261,21 @@ impl ProvisionalDrains {
             let is_witness = is_news && self.is_witness(now, backend, received);
             if !received.is_provisional() {
                 let gap = self.contacts.gap_to(now, MemberId(received.version.member));
-                let has_used = is_news && gap.is_some_and(|gap| backend.was_used_in(gap));
+                // The other side had failed over already when this side's drain reached it, and has repeated its own.
+                let own_drain = own.filter(|_| had_failed);
+                let is_repeated = own_drain
+                    .is_some_and(|own| received.version.at_ms <= own.version.at_ms + MAX_REPEAT_STEP_MS);
+                let has_used = (is_news || is_repeated) && gap.is_some_and(|gap| backend.was_used_in(gap));
                 if is_failure(received) && (is_witness || has_used) {
                     self.disputes.insert(*key, (Dispute::OtherSideFailedOver, None));
+                }
+                // The other side has failed over later. Only it knows whether it used the backend until then.
+                if let Some(own) = own_drain
+                    && backend.has_failed_over
+                    && !is_repeated
+                    && gap.is_some()
+                {
+                    review.corrections.push((MemberId(own.version.member), repeated(now, key, own)));
                 }
             } else if is_witness || had_failed && backend.has_failed_over {
                 // A third side's provisional drain, or its clearing, must not undo this side's failover either.

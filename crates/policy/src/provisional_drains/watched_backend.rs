@@ -190,11 +190,8 @@ impl WatchedBackend {
         let check = checks(route.backend)?;
         self.note_check(now, &check);
         self.note_override(latest);
-        if self.pool != Pool::Shared && self.connections.is_none_or(|(_, at)| now >= at + COUNT_EVERY) {
-            let count = connections(traffic(), &route);
-            if self.connections.replace((count, now)).is_some_and(|(before, _)| count > before) {
-                self.used_at = Some(now);
-            }
+        if self.connections.is_none_or(|(_, at)| now >= at + COUNT_EVERY) {
+            self.count_connections(now, traffic);
         }
         if self.failover == Failover::Undrained || self.awaits_votes() && !self.is_replacement_confirmed {
             let substitute = self.substitute_use(checks, traffic);
@@ -225,6 +222,15 @@ impl WatchedBackend {
             self.substitutes.clear();
         }
         outcome
+    }
+
+    /// Notes whether this member has given the backend a connection since the last count.
+    pub(super) fn count_connections<'a>(&mut self, now: Instant, traffic: impl Fn() -> &'a Totals) {
+        let Some(settings) = self.settings.as_ref().filter(|_| self.pool != Pool::Shared) else { return };
+        let count = connections(traffic(), &settings.route);
+        if self.connections.replace((count, now)).is_some_and(|(before, _)| count > before) {
+            self.used_at = Some(now);
+        }
     }
 
     /// Returns true if the peers' votes decide whether the backend is drained.

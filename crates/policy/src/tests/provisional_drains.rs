@@ -76,7 +76,7 @@ fn only_a_witness_clears_a_provisional_drain_or_disputes_a_firm_one() {
             let cluster = Cluster::new("..", ".");
             let (mut drains, now) = after(health, contact);
             let merged = with_override(&cluster, 0, OverrideValue::Drain, author);
-            let review = drains.review(now, LOCAL, cluster.exchange.overrides(), &merged);
+            let review = drains.review(now, LOCAL, cluster.exchange.overrides(), &merged, Totals::default);
             let case = format!("{health} {contact} {author}");
             let is_cleared =
                 review.corrections.iter().any(|(_, request)| request.value == OverrideValue::File);
@@ -95,7 +95,7 @@ fn witness_keeps_the_drains_of_its_own_side() {
         let cluster = Cluster::new(backends, ".");
         let (mut drains, now) = after("...", ".?.");
         let merged = with_override(&cluster, 0, OverrideValue::Drain, PROVISIONAL);
-        let review = drains.review(now, LOCAL, cluster.exchange.overrides(), &merged);
+        let review = drains.review(now, LOCAL, cluster.exchange.overrides(), &merged, Totals::default);
         let corrections: Vec<_> =
             review.corrections.iter().map(|(_, one)| (&*one.author, one.value)).collect();
         assert_eq!(corrections, restored, "{backends}");
@@ -111,7 +111,7 @@ fn ejection_is_cleared_by_a_member_whose_evidence_it_lacks() {
         let cluster = Cluster::new("..", ".");
         let (mut drains, now) = after("...", contact);
         let merged = with_override(&cluster, 0, OverrideValue::Drain, author);
-        let review = drains.review(now, LOCAL, cluster.exchange.overrides(), &merged);
+        let review = drains.review(now, LOCAL, cluster.exchange.overrides(), &merged, Totals::default);
         assert_eq!(review.corrections.len(), cleared, "{contact} {author}");
     }
 }
@@ -155,7 +155,7 @@ fn drain_becomes_firm_when_a_substitute_gets_a_connection() {
         assert_eq!(failovers.drains.len(), usize::from(is_firm), "{case}");
 
         let cleared = with_override(&drained, failed, OverrideValue::File, PROVISIONAL);
-        let review = drains.review(now, LOCAL, drained.exchange.overrides(), &cleared);
+        let review = drains.review(now, LOCAL, drained.exchange.overrides(), &cleared, Totals::default);
         assert_eq!(review.corrections.iter().any(|(_, one)| one.author == FIRM), is_firm, "{case}");
     }
 }
@@ -190,9 +190,14 @@ fn other_site_is_a_witness_only_if_it_checks_the_server_and_has_lost_the_author(
 
         let [provisional, firm] =
             [PROVISIONAL, FIRM].map(|author| with_override(&foreign, 0, OverrideValue::Drain, author));
-        let review = drains.review(now, LOCAL, foreign.exchange.overrides(), &provisional);
+        let review = drains.review(now, LOCAL, foreign.exchange.overrides(), &provisional, Totals::default);
         assert_eq!(!review.corrections.is_empty(), is_witness, "{own:?} {lost}");
-        assert!(drains.review(now, LOCAL, foreign.exchange.overrides(), &firm).corrections.is_empty());
+        assert!(
+            drains
+                .review(now, LOCAL, foreign.exchange.overrides(), &firm, Totals::default)
+                .corrections
+                .is_empty()
+        );
         assert_eq!(!drains.poll_disputed(&firm).is_empty(), is_witness, "{own:?} {lost}");
     }
 }

@@ -77,6 +77,8 @@ struct World {
     planted: Planted,
     members: Vec<Member>,
     cuts: BTreeSet<(usize, usize)>,
+    /// Site b's members reach no others, whatever their checks reach.
+    are_members_apart: bool,
     is_primary_running: bool,
     /// This member's path to the primary has failed.
     lacks_primary: Option<usize>,
@@ -206,6 +208,7 @@ impl World {
             planted,
             members,
             cuts: BTreeSet::new(),
+            are_members_apart: false,
             is_primary_running: true,
             lacks_primary: None,
             spare_first_used: None,
@@ -220,7 +223,9 @@ impl World {
     }
 
     fn reaches_peer(&self, index: usize, peer: usize) -> bool {
-        self.members[peer].is_running && self.passes(MEMBER_SITES[index], MEMBER_SITES[peer])
+        let [own, other] = [index, peer].map(|at| MEMBER_SITES[at]);
+        let is_apart = self.are_members_apart && (own == 1) != (other == 1);
+        self.members[peer].is_running && self.passes(own, other) && !is_apart
     }
 
     fn reaches_backend(&self, index: usize, at: usize) -> bool {
@@ -320,9 +325,11 @@ impl World {
             let steps = &mut member.changed_for[peer];
             *steps = if is_up == member.connected.contains(&peer) { 0 } else { *steps + 1 };
             if is_up && (*steps == STEPS_TO_NOTICE || self.steps == 1) {
+                *steps = 0;
                 member.connected.insert(peer);
                 member.exchange.handle_connected(MemberId(peer as u32));
             } else if *steps == STEPS_TO_NOTICE {
+                *steps = 0;
                 member.connected.remove(&peer);
                 member.exchange.handle_disconnected(MemberId(peer as u32));
             }
@@ -374,7 +381,9 @@ impl World {
         let member = &mut self.members[index];
         let before = Arc::clone(member.exchange.overrides());
         member.exchange.handle_request(self.now, received);
-        let review = member.drains.review(self.now, member.id, &before, member.exchange.overrides());
+        let review = member
+            .drains
+            .review(self.now, member.id, &before, member.exchange.overrides(), || member.traffic.clone());
         for (author, correction) in review.corrections {
             member.exchange.set_yielding(self.now, author, vec![correction]);
         }
@@ -464,6 +473,53 @@ fn failover_that_only_the_owner_has_seen_is_reported() {
         world.connect(owner);
         assert!(world.has_two_writers);
         assert_eq!(world.is_disputed(), is_reported, "{planted:?}");
+    }
+}
+
+/// Site b keeps using its primary during a cut, until that fails too. Site a has failed over at the cut.
+#[test]
+fn two_writers_are_reported_although_the_primary_fails_before_the_heal() {
+    for (has_client_at_b, fails_over_at_b) in [(true, false), (true, true), (false, false), (false, true)] {
+        let mut world = World::new(&["a", "b"], Method::Gue, Planted::Nothing);
+        world.cuts.extend([(0, 1), (1, 2)]);
+        world.run(8);
+        world.connect(0);
+        world.run(15);
+        if has_client_at_b {
+            world.connect(2);
+        }
+        world.is_primary_running = false;
+        world.run(8);
+        // Site b reaches the spare before it reaches site a's members.
+        world.are_members_apart = true;
+        world.cuts.clear();
+        world.run(10);
+        if fails_over_at_b {
+            world.connect(2);
+            world.run(2);
+        }
+        world.are_members_apart = false;
+        world.run(20);
+        assert_eq!(world.is_disputed(), has_client_at_b, "b fails over: {fails_over_at_b}");
+        assert_eq!(world.drains(), 1);
+    }
+}
+
+#[test]
+fn connection_just_before_the_heal_is_reported() {
+    for delay in 0..STEPS_PER_CHECK {
+        let mut world = World::new(&["a", "b"], Method::Gue, Planted::Nothing);
+        world.cuts.extend([(0, 1), (1, 2)]);
+        world.is_primary_running = false;
+        world.run(8);
+        world.connect(0);
+        world.is_primary_running = true;
+        world.run_steps(60 + delay);
+        world.cuts.clear();
+        world.run_steps(STEPS_TO_NOTICE - 1);
+        world.connect(2);
+        world.run(20);
+        assert!(world.has_two_writers && world.is_disputed(), "{delay} steps");
     }
 }
 

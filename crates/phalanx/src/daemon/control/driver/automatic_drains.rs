@@ -44,7 +44,10 @@ impl ControlDriver {
         let before = Arc::clone(self.overrides.current());
         merge(&mut self.overrides.exchange);
         let local = self.state.file().member.id;
-        let review = self.backends.provisional_drains.review(now, local, &before, self.overrides.current());
+        let review =
+            self.backends
+                .provisional_drains
+                .review(now, local, &before, self.overrides.current(), || self.forwarder.traffic());
         for (member, correction) in review.corrections {
             if let Subject::Backend(service, backend) = correction.subject {
                 let service = before.service_name(service);

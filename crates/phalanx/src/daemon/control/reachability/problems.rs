@@ -36,7 +36,7 @@ pub(super) fn backends_unreachable(
 
 /// The problem of a member whose hand-offs reach no peer, and for which the `better` one has taken over.
 ///
-/// The demotion has had its own delay. Until the member is unready it keeps its addresses, and its peers may cede theirs to it.
+/// The demotion has had its own delay, and the member is unready at once.
 pub(super) fn hand_offs_lost(better: MemberId) -> Condition {
     let detail = format!(
         "this member's hand-offs reach no other member, although gossip does, so member {} has taken over; \

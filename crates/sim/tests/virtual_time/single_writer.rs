@@ -198,6 +198,7 @@ impl Member {
 }
 
 impl World {
+    #[expect(clippy::disallowed_methods, reason = "virtual time needs an arbitrary starting instant")]
     fn new(serving_sites: &[&str], method: Method, planted: Planted) -> Self {
         let now = Instant::now();
         let members =

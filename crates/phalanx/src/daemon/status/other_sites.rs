@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use phalanx_admin::{Action, Done, Explain, FlowQuery, Freshness, Members, Order, RebalanceOrder, Refusal};
+use phalanx_admin::{Action, Done, Explain, FlowQuery, Freshness, Order, RebalanceOrder, Refusal};
 use phalanx_config::{DocumentFormat, ServiceSpec, Validator, counted};
 use phalanx_flow::MemberId;
 
@@ -238,20 +238,6 @@ impl Source {
             AddressChecker { shared: Arc::clone(&self.member.shared), peers: self.member.peers.clone() };
         let report = checker.check(self.reloader.in_force(), services.value).await;
         SiteReply::Addresses { conflicts: report.conflicts, warnings: report.warnings }
-    }
-}
-
-impl Description {
-    /// Gives the members of other sites their rows and VIPs.
-    pub(super) fn complete(&self, mut list: Members) -> Members {
-        for member in &mut list.members {
-            if let Some(share) = self.members.iter().find(|share| share.id == member.id) {
-                member.rows_owned = share.rows_owned;
-                member.rows_backed_up = share.rows_backed_up;
-                member.answers_for.clone_from(&share.answers_for);
-            }
-        }
-        list
     }
 }
 

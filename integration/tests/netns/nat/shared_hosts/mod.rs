@@ -1,6 +1,7 @@
 //! Method `snat` with servers on the members' own hosts, which listen only on their own addresses.
 
 mod patroni;
+mod recipes;
 
 use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
@@ -20,6 +21,7 @@ use super::echo::{Connection, Server};
 use super::network::{FAMILIES, Family, Network, ip};
 use super::{NatSite, web_backends, web_services};
 
+const PAGE: &str = include_str!("../../../../../docs/set-up/shared-machines.md");
 const PORT: u16 = 5000;
 const SERVER_PORT: u16 = 5432;
 /// The number of a host that is no member.
@@ -113,6 +115,13 @@ impl Machines {
             });
         }
     }
+}
+
+/// Returns the block of code on a page of the manual that contains `words`.
+fn block(page: &'static str, words: &str) -> &'static str {
+    let mut blocks = page.split("```").skip(1).step_by(2);
+    let block = blocks.find(|block| block.contains(words)).unwrap_or_else(|| panic!("no block has {words}"));
+    block.split_once('\n').expect("a language").1
 }
 
 fn server(family: Family, id: u32) -> SocketAddr {
@@ -240,6 +249,24 @@ fn connections_survive_the_daemon_beside_their_server() {
     });
     connections.extend(open_to(&site.network.client, 11));
     assert_alive(&connections, 100, "the member is gone");
+}
+
+/// The member that chooses the spare hands each SYN on to its peer, for which the primary works.
+#[test]
+fn failover_of_one_member_alone_is_disputed() {
+    let mut site = Machines::new(2);
+    let _servers = site.serve();
+    let health =
+        "health = { kind = \"tcp\", interval = \"500ms\", timeout = \"500ms\", on_recovery = \"manual\" }";
+    let both = services(&[11, 12], health).replace(".12\"", ".12\", spare = true");
+    site.start(&both[..both.rfind("[[service]]").expect("the service for IPv6")]);
+    let rule = "type filter hook input priority 0; ip saddr 10.0.1.12 tcp dport 5432 reject with tcp reset;";
+    nft(site.host(1), &format!("table ip checks {{ chain c {{ {rule} }}; }}"));
+    until("a client reaches the spare", || {
+        Connection::connect(&site.network.client, vip(Family::V4)).0.backend == server(Family::V4, 2)
+    });
+    nft(site.host(1), "delete table ip checks");
+    until("the failover is disputed", || site.daemons.problem_codes().contains("failover_disputed"));
 }
 
 #[test]

@@ -131,3 +131,16 @@ tests:
       - expr: 'count(ALERTS{alertname="PhalanxMemberLost", alertstate="firing"})'
         eval_time: 9m
         exp_samples: [{ labels: "{}", value: 1 }]
+  - name: dropped lines of the connection log fire an alert, and suppressed ones do not
+    interval: 1m
+    input_series:
+      - { series: 'phalanx_connection_log_dropped_total{instance="a"}', values: "0x3 7x20" }
+      - { series: 'phalanx_connection_log_dropped_total{instance="b"}', values: "7x24" }
+      - { series: 'phalanx_connection_log_suppressed_total{instance="b"}', values: "0+100x24" }
+    promql_expr_test:
+      - expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})'
+        eval_time: 5m
+        exp_samples: [{ labels: '{alertname="PhalanxConnectionLogDropping", instance="a"}', value: 1 }]
+      - expr: 'count(ALERTS{alertstate="firing"})'
+        eval_time: 20m
+        exp_samples: []

@@ -154,6 +154,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refused a reload and still uses its previous configuration"
           description: "See its log or run `phalanx check` for the error."
+      - alert: PhalanxConnectionLogDropping
+        expr: increase(phalanx_connection_log_dropped_total[10m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} drops lines of the connection log"
+          description: "Its standard output is too slow or fails. Check the disk, or the program that reads the log."
       - alert: PhalanxAdminCertificateExpiring
         expr: phalanx_admin_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: { severity: warning }

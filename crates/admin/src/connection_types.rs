@@ -56,6 +56,9 @@ pub struct ConnectionStatus {
     pub source: Option<ConnectionClient>,
     /// The connection's state.
     pub state: ConnectionState,
+    /// True if the state is `reset` because both ends have closed, which members see only with source NAT. Since version 0.8.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub closed: bool,
     /// The time since the reporting member last saw a packet of the connection, or was notified of one.
     pub idle_ms: u64,
     /// The id of the owner, also while it is suspected.
@@ -111,7 +114,7 @@ pub enum ConnectionState {
     Established,
     /// The client has sent a FIN.
     Closing,
-    /// The client has sent a RST.
+    /// The client has sent a RST. With source NAT also: both ends have closed, or the server has reset the connection.
     Reset,
 }
 

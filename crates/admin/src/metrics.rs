@@ -172,6 +172,8 @@ metrics! {
     LOG_LINES_DROPPED = Counter "phalanx_log_lines_dropped" [] "Log lines dropped because stderr was not read fast enough";
     /// See [the connection log](connection-log.md).
     CONNECTION_LOG_DROPPED = Counter "phalanx_connection_log_dropped" [] "Lines of the connection log that were dropped, because stdout was too slow or failed";
+    /// See [the connection log](connection-log.md#failed-attempts).
+    CONNECTION_LOG_SUPPRESSED = Counter "phalanx_connection_log_suppressed" [] "Failed connection attempts that got no line in the connection log, because they exceeded its rate limit";
     /// Only members with `admin.tls_cert` have it. It is that of the file's first certificate, as of the last reload.
     ADMIN_CERTIFICATE_EXPIRY = Gauge "phalanx_admin_certificate_expiry_timestamp_seconds" [] "Time at which the admin API's certificate expires, in seconds since the Unix epoch";
     BUILD_INFO = Gauge "phalanx_build_info" ["version", "forwarder"] "Always 1, labelled with the version and forwarder";

@@ -52,6 +52,12 @@ pub struct Order {
     /// For `/v1/drain`: change nothing, and report what would happen to the current connections. Since version 0.4.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
+    /// For `/v1/undrain`: keep a weight override, or restore the one that the drain has replaced. Since version 0.8.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keep_weight: bool,
+    /// For `/v1/drain` and `/v1/undrain` with `host`: leave the drains of other authors in force. Since version 0.8.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keep_others: bool,
     /// The name of the operator, which is shown with the override, after the name of the token if there is one.
     pub author: String,
 }

@@ -7,7 +7,7 @@ use anyhow::bail;
 use hyper::{Method, StatusCode};
 use phalanx_admin::{Done, Health, LeaveOrder, Order, Reload};
 
-use crate::client::{Client, Request, lacks_route};
+use crate::client::{Client, Request, failure_after, lacks_route};
 use crate::drain_progress::awaits_routers;
 use crate::drain_wait::{POLL_INTERVAL, millis};
 use crate::output::{EXIT_USAGE, print, print_error, print_json};
@@ -76,6 +76,9 @@ pub struct Drain {
     /// Change nothing, and say which connections and VIPs would move or break.
     #[arg(long, conflicts_with = "wait")]
     dry_run: bool,
+    /// With --host: leave the drains that other users have set in force, so that `undrain --keep-others` keeps them too.
+    #[arg(long, requires = "host", conflicts_with_all = ["backend", "member", "site"])]
+    keep_others: bool,
     #[command(flatten)]
     pub(crate) bounds: Bounds,
 }
@@ -89,6 +92,12 @@ pub struct Undrain {
     /// Clear the drain of a site instead.
     #[arg(long, conflicts_with_all = ["backend", "host", "member"])]
     site: Option<String>,
+    /// Keep a weight that `phalanx weight` has set, also if the drain has replaced it.
+    #[arg(long, conflicts_with = "site")]
+    keep_weight: bool,
+    /// With --host: leave the drains that other users have set in force, and do not wait for those backends.
+    #[arg(long, requires = "host", conflicts_with_all = ["backend", "member", "site"])]
+    keep_others: bool,
     /// Return when it takes new connections. A backend must be healthy, and pass a check after this command.
     #[arg(long)]
     wait: bool,
@@ -126,7 +135,7 @@ pub(crate) struct Bounds {
 
 /// Drains a backend, a member or a site on the whole cluster.
 pub(crate) async fn drain(
-    Drain { subject, site, deadline, wait, timeout, dry_run, bounds }: Drain,
+    Drain { subject, site, deadline, wait, timeout, dry_run, keep_others, bounds }: Drain,
 ) -> anyhow::Result<ExitCode> {
     let Daemon { connection, json } = &bounds.daemon;
     let client = connection.for_action()?;
@@ -134,21 +143,13 @@ pub(crate) async fn drain(
         site,
         deadline_ms: deadline.map(millis),
         dry_run,
+        keep_others,
         ..bounds.limit(subject.order(&client).await?)
     };
     if !wait {
         return set(&client, "/v1/drain", &order, *json).await;
     }
-    let limit = timeout.unwrap_or(Duration::MAX);
-    let end = async {
-        let Ok(end) = tokio::time::timeout(limit, drain_wait::after_order(&client, &order)).await else {
-            bail!(
-                "the drain has not finished after {}; it stays in force",
-                humantime::format_duration(limit)
-            );
-        };
-        end
-    };
+    let end = drain_wait::within(timeout, drain_wait::after_order(&client, &order));
     set_and_wait(&client, "/v1/drain", &order, *json, end).await
 }
 
@@ -181,10 +182,10 @@ pub(crate) async fn reload(Daemon { connection, json }: &Daemon) -> anyhow::Resu
 
 /// Clears an override, so that the configured values apply again.
 pub(crate) async fn undrain(
-    Undrain { subject, site, wait, timeout, daemon }: Undrain,
+    Undrain { subject, site, keep_weight, keep_others, wait, timeout, daemon }: Undrain,
 ) -> anyhow::Result<ExitCode> {
     let client = daemon.connection.for_action()?;
-    let order = Order { site, ..subject.order(&client).await? };
+    let order = Order { site, keep_weight, keep_others, ..subject.order(&client).await? };
     if !wait {
         return set(&client, "/v1/undrain", &order, daemon.json).await;
     }
@@ -231,7 +232,7 @@ async fn set_and_wait(
     if !json {
         print_result(&begun, false)?;
     }
-    let done = end.await?;
+    let done = end.await.map_err(|error| failure_after(&begun, &error))?;
     print_result(&Done { done, warnings: if json { begun.warnings } else { Vec::new() }, ..begun }, json)
 }
 

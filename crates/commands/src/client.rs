@@ -242,7 +242,14 @@ struct Refused {
     body: Map<String, Value>,
 }
 
-/// Describes a failed action for `--json`. `changed` is null unless the daemon has refused the action itself.
+/// Returns the error of a wait that follows an accepted action. With `--json`, it still says what the action did.
+pub(crate) fn failure_after(done: &phalanx_admin::Done, error: &anyhow::Error) -> anyhow::Error {
+    let fields = [("changed", done.changed.into()), ("warnings", done.warnings.clone().into())];
+    let body = fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
+    Refused { message: crate::messages::causes(error), body }.into()
+}
+
+/// Describes a failed action for `--json`. `changed` is null unless the daemon has accepted or refused the action itself.
 pub(crate) fn failure_as_json(error: &anyhow::Error) -> Map<String, Value> {
     let refused = error.chain().next().and_then(|outermost| outermost.downcast_ref::<Refused>());
     let mut body = refused.map(|refused| refused.body.clone()).unwrap_or_default();

@@ -60,6 +60,18 @@ pub(crate) async fn after_removal(client: &Client, service: &str, backend: &str)
     wait(client, &Drained::Backend(found), began).await
 }
 
+/// Ends a wait with an error after `timeout`.
+pub(crate) async fn within(
+    timeout: Option<Duration>,
+    wait: impl Future<Output = anyhow::Result<String>>,
+) -> anyhow::Result<String> {
+    let limit = timeout.unwrap_or(Duration::MAX);
+    let Ok(end) = tokio::time::timeout(limit, wait).await else {
+        bail!("the drain has not finished after {}; it stays in force", humantime::format_duration(limit));
+    };
+    end
+}
+
 async fn wait(client: &Client, drained: &Drained, began: Instant) -> anyhow::Result<String> {
     let (mut printed, mut certain_at) = (String::new(), began);
     let mut printed_at = began;

@@ -6,10 +6,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use phalanx_admin::{BackendHealth, BackendKey, BackendStatus, MemberStatus, Members, Order, Services};
+use phalanx_config::counted;
 
 use crate::client::{Client, Request};
 use crate::drain_wait::POLL_INTERVAL;
 use crate::output::print_error;
+
+/// The author of the drains of `on_recovery = "manual"`.
+const ON_RECOVERY: &str = "on_recovery";
 
 const STOPPED: &str = "stopped waiting; the override stays cleared";
 
@@ -55,11 +59,15 @@ fn of_backends(
     name: &str,
     checks: &mut PassedChecks,
 ) -> anyhow::Result<Progress> {
-    let backends = selected(services, order, name);
+    let mut backends = selected(services, order, name);
     ensure!(
         !backends.is_empty(),
         "{name} is in no service, so it takes no connections; its override is cleared"
     );
+    let kept = backends.extract_if(.., |(_, backend)| stays_out(order, backend)).count();
+    let except =
+        format!(", except for {}", counted(kept, "backend that stays drained", "backends that stay drained"));
+    let except = if kept == 0 { "" } else { &except };
     let mut waiting = None;
     for (service, backend) in &backends {
         let before = checks.entry(((*service).to_owned(), backend.key())).or_insert(backend.checks_passed);
@@ -70,11 +78,26 @@ fn of_backends(
     }
     Ok(match waiting {
         Some(line) => Progress::Waiting(line),
-        None if backends.iter().all(|(_, backend)| backend.spare) => {
-            Progress::Done(format!("{name} is usable as a spare"))
+        None if backends.is_empty() => {
+            Progress::Done(format!("{name} stays drained, and takes no new connections"))
         }
-        None => Progress::Done(format!("{name} takes new connections")),
+        None if backends.iter().all(|(_, backend)| backend.spare) => {
+            Progress::Done(format!("{name} is usable as a spare{except}"))
+        }
+        None => Progress::Done(format!("{name} takes new connections{except}")),
     })
+}
+
+/// Whether `order` has left the backend without new connections on purpose. The list may still show the drain that it cleared.
+fn stays_out(order: &Order, backend: &BackendStatus) -> bool {
+    // The daemon writes the name of a token before that of the user.
+    let is_own = |author: &str| author == order.author || author.ends_with(&format!("({})", order.author));
+    match &backend.overridden {
+        Some(set) if set.says != "drain" => order.keep_weight && set.says == "weight 0",
+        Some(set) if set.author == ON_RECOVERY => order.host.is_some(),
+        Some(set) => order.keep_others && !is_own(&set.author),
+        None => order.keep_others && (backend.drain || backend.weight == 0),
+    }
 }
 
 /// Returns the backends that `order` calls `name`, each with its service's name.

@@ -446,6 +446,7 @@ impl Control {
         self.with_context(now, |_, source_nat, context| source_nat.held.handle_view(context, &before));
         self.restart_idle_timers_if_unranked(&before);
         self.scans.removed.handle_view(now, &before, &view);
+        self.connection_log.handle_view(&view);
         // An older member would undo or contradict dormant records, picks and pins.
         let has_older_member = view.members.iter().any(|member| member.predates(Release::V0_5));
         self.scans.load.pinned.are_outdated |= self.planner.set_has_older_member(has_older_member);
@@ -607,7 +608,13 @@ impl Control {
         }
         self.take_events(now);
         self.release_young_flows(now);
-        self.connection_log.handle_timeout(now, &self.planner, &*self.forwarder, self.linger);
+        self.connection_log.handle_timeout(
+            now,
+            self.settings.local,
+            &self.planner,
+            &*self.forwarder,
+            self.linger,
+        );
         self.expire_ended_flows(now);
         if self.replicator.poll_timeout().is_some_and(|due| due <= now) {
             let (replicator, mut flows) = self.with_flows(now);

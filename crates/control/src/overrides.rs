@@ -13,6 +13,7 @@ mod cause;
 mod exchange;
 mod limit;
 mod names;
+mod replaced_weights;
 mod sites;
 mod wire;
 
@@ -30,8 +31,11 @@ pub use cause::{Cause, operator};
 pub use exchange::{OverrideEvent, OverrideExchange};
 pub use limit::MAX_RECORDS;
 use names::ServiceNames;
+pub use replaced_weights::ReplacedWeight;
 use wire::WireSubject;
-pub use wire::{WireBlock, WireIdentity, WireNatOverride, WireOverride, WireOverrides, WireSite};
+pub use wire::{
+    WireBlock, WireIdentity, WireNatOverride, WireOverride, WireOverrides, WireReplacedWeight, WireSite,
+};
 
 /// The maximum length of a service's or author's name, in bytes.
 pub const MAX_NAME: usize = 64;
@@ -91,6 +95,8 @@ pub struct Override {
     pub resets: Option<Instant>,
     /// See [`WireIdentity`].
     is_inferred: bool,
+    /// See [`Self::weight`].
+    replaced: Option<ReplacedWeight>,
 }
 
 impl Override {
@@ -192,7 +198,10 @@ impl Overrides {
         }
         let OverrideRequest { subject, value, author, lasts, deadline } = request;
         let after = |time: Duration| now + time.min(MAX_DURATION);
+        let before = self.records.get(&subject).filter(|set| set.is_active(now) || set.replaced.is_some());
+        let replaced = before.filter(|_| value == OverrideValue::Drain).and_then(|set| set.weight(now));
         let record = Override {
+            replaced,
             version,
             value,
             author,
@@ -208,6 +217,7 @@ impl Overrides {
     pub fn merge(&mut self, now: Instant, mut received: WireOverrides) -> Merged {
         let mut changed = self.merge_blocks(now, std::mem::take(&mut received.blocks));
         changed.extend(self.merge_sites(now, std::mem::take(&mut received.sites)));
+        let replaced_weights = std::mem::take(&mut received.replaced_weights);
         let mut merged = Merged { changed, ..Merged::default() };
         for (record, identity, port) in received.into_entries() {
             let WireOverride { subject, version, word: value, author, ends_in_ms, resets_in_ms } = record;
@@ -254,10 +264,12 @@ impl Overrides {
                 ends: ends_in_ms.map(after),
                 resets: resets_in_ms.map(after),
                 is_inferred,
+                replaced: None,
             };
             self.records.insert(subject.clone(), record);
             merged.changed.push(subject);
         }
+        self.merge_replaced_weights(now, replaced_weights);
         self.evict(now);
         // A peer may still have a block's record that was evicted here.
         merged
@@ -270,7 +282,8 @@ impl Overrides {
     /// because a member of version 0.2 may have either.
     pub fn to_wire(&self, now: Instant) -> WireOverrides {
         let left = |at: Instant| at.saturating_duration_since(now).as_millis() as u64;
-        let mut wire = WireOverrides::default();
+        let mut wire =
+            WireOverrides { replaced_weights: self.replaced_weights_to_wire(now), ..Default::default() };
         for (subject, record) in &self.records {
             let encode = |subject| WireOverride {
                 subject,

@@ -104,6 +104,15 @@ impl Forwarder for XdpForwarder {
         self.engine.take_unrouted_replies()
     }
 
+    fn collect_unserved_clients(&self, services: &[phalanx_forwarder::ServiceKey]) {
+        lock(&self.writer).punts_unserved = services.iter().copied().collect();
+        self.engine.collect_unserved_clients(services);
+    }
+
+    fn take_unserved_clients(&self) -> Vec<phalanx_forwarder::UnservedClient> {
+        self.engine.take_unserved_clients()
+    }
+
     /// A program in front is harmless unless it takes packets, so only [`Self::bypass`] reports one.
     fn repair_ingress_filters(&self) -> Vec<String> {
         if let Some(attached) = lock(&self.attached).as_mut() {

@@ -257,7 +257,12 @@ impl PuntHandler {
             }
             punt::ECHO => Verdict::EchoReply,
             punt::RESET => Verdict::Reset(self.backend_of(head).unwrap_or(BackendIndex::NONE)),
-            punt::REFUSE => Verdict::Drop(phalanx_flow::decide::DropReason::NoBackend),
+            punt::REFUSE => {
+                if let Ok(packet) = parse(frame, link(head)) {
+                    self.engine.note_unserved_client(&packet);
+                }
+                Verdict::Drop(phalanx_flow::decide::DropReason::NoBackend)
+            }
             // Replies need no decision.
             punt::NAT_REPLY => Verdict::Pass,
             _ if head.member != u16::MAX => Verdict::HandOff(HandOff {

@@ -134,6 +134,8 @@ pub(crate) struct Writer {
     grace: Option<JoinHandle<()>>,
     /// The amount by which creation timestamps are ahead of the wall clock.
     ahead_ms: u64,
+    /// The services whose packets reach the daemon if they find no backend, even if their clients are not refused.
+    pub(crate) punts_unserved: HashSet<phalanx_forwarder::ServiceKey>,
     /// What each of the two forwarding plans has in the maps.
     backends: [ArrayMirror<Backend>; 2],
     backend_names: [ArrayMirror<BackendName>; 2],
@@ -163,6 +165,7 @@ impl Writer {
             active_rows: Vec::new(),
             grace: None,
             ahead_ms: 0,
+            punts_unserved: HashSet::new(),
             backends: Default::default(),
             backend_names: Default::default(),
             by_short_name: Default::default(),
@@ -614,7 +617,8 @@ impl Writer {
                     | if service.source.is_some() { HAS_SOURCE } else { 0 },
                 affinity: service.slot_affinity().0,
                 filters_sources: source_filter::has_own_list(plan, service).into(),
-                refuses: service.refuses.into(),
+                // The program only punts the packet. The daemon's own plan decides whether the client is refused.
+                refuses: (service.refuses || self.punts_unserved.contains(&service.key())).into(),
                 resets: (!service.evicted.is_empty()).into(),
                 is_stateless: service.is_stateless.into(),
                 port_be: key.port_be,

@@ -153,6 +153,8 @@ pub struct Counters {
     pub syns_unrecorded: u64,
     /// Events dropped because the queue was full. The daemon finds their flows by scanning the flow table.
     pub events_lost: u64,
+    /// [Unserved clients](crate::UnservedClient) that were not reported, because too many were waiting.
+    pub unserved_lost: u64,
     /// Merged frames (GRO, TSO) that the forwarder segmented.
     pub segmented: u64,
     /// Packets sent in fragments, to backends and to members.
@@ -205,6 +207,8 @@ pub struct SharedCounters {
     pub syns_unrecorded: AtomicU64,
     /// Events dropped because the queue was full. See [`Counters::events_lost`].
     pub events_lost: AtomicU64,
+    /// Unserved clients that were not reported. See [`Counters::unserved_lost`].
+    pub unserved_lost: AtomicU64,
     /// Merged frames (GRO, TSO) that the forwarder segmented. See [`Counters::segmented`].
     pub segmented: AtomicU64,
     /// Packets sent in fragments, to backends and to members. See [`Counters::fragmented`].
@@ -248,6 +252,7 @@ impl SharedCounters {
             half_open_evicted: load(&self.half_open_evicted),
             syns_unrecorded: load(&self.syns_unrecorded),
             events_lost: load(&self.events_lost),
+            unserved_lost: load(&self.unserved_lost),
             segmented: load(&self.segmented),
             fragmented: load(&self.fragmented),
             fragmented_handoffs: load(&self.fragmented_handoffs),

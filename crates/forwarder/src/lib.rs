@@ -40,7 +40,7 @@ use phalanx_flow::{BackendId, FlowEvent, FlowKey, MemberSlot, Record};
 
 pub use backend_key::BackendKey;
 pub use counters::{Counters, Drop};
-pub use engine::FlowSnapshot;
+pub use engine::{FlowSnapshot, UnservedClient};
 pub use flow_class::{Counted, FlowClass};
 pub use flow_table_trait::{FlowTable, FlowVersion, RowSet, ScanCursor, eviction_threshold};
 pub use forwarder_kind::{ForwarderKind, MAX_VIPS, MAX_XDP_BACKENDS, MAX_XDP_SERVICES};
@@ -207,6 +207,14 @@ pub trait Forwarder: FlowTable {
 
     /// The tuples of some of the translated replies since the last call that had no route to their client.
     fn take_unrouted_replies(&self) -> Vec<FlowKey> {
+        Vec::new()
+    }
+
+    /// Sets the services for [`take_unserved_clients`](Self::take_unserved_clients). [`install`](Self::install) must follow.
+    fn collect_unserved_clients(&self, _services: &[ServiceKey]) {}
+
+    /// The SYNs and datagrams to those services that have found no backend since the last call.
+    fn take_unserved_clients(&self) -> Vec<UnservedClient> {
         Vec::new()
     }
 

@@ -88,9 +88,24 @@ struct Details {
     /// See [`Share::sources`].
     #[serde(skip)]
     source: Option<SocketAddr>,
+    /// See [`Share::closed`].
+    #[serde(skip)]
+    is_closed: bool,
 }
 
 impl Share {
+    /// Whether each connection has ended by a FIN from both ends. That travels beside the share.
+    pub fn closed(&self) -> Vec<bool> {
+        self.first.iter().map(|(_, details)| details.is_closed).collect()
+    }
+
+    /// Restores [`Self::closed`] of a received share. A member before 0.8 sends an empty list.
+    #[must_use]
+    pub fn with_closed(mut self, closed: Vec<bool>) -> Self {
+        self.first.iter_mut().zip(closed).for_each(|((_, details), is_closed)| details.is_closed = is_closed);
+        self
+    }
+
     /// The address and port that each connection's backend sees with source NAT. They travel beside the share.
     pub fn sources(&self) -> Vec<Option<SocketAddr>> {
         self.first.iter().map(|(_, details)| details.source).collect()
@@ -186,12 +201,13 @@ impl FirstConnections {
         Self { limit: limit.min(ConnectionQuery::MAX_LIMIT) as usize, entries: BTreeMap::new() }
     }
 
-    fn add(&mut self, identity: Identity, details: Details) {
+    /// Calls `details` only for a connection that is among the first so far.
+    fn add(&mut self, identity: Identity, details: impl FnOnce() -> Details) {
         let is_full = self.entries.len() >= self.limit;
         if is_full && self.entries.last_key_value().is_none_or(|(last, _)| *last < identity) {
             return;
         }
-        self.entries.entry(identity).or_insert(details);
+        self.entries.entry(identity).or_insert_with(details);
         if self.entries.len() > self.limit {
             self.entries.pop_last();
         }
@@ -245,14 +261,15 @@ fn merge(reports: Reports<Share>, limit: u32, services: &ServiceDirectory) -> Co
     let (mut first, mut matched) = (FirstConnections::new(limit), 0_u64);
     for share in reports.received.into_values() {
         matched = matched.saturating_add(share.matched);
-        share.first.into_iter().for_each(|(identity, details)| first.add(identity, details));
+        share.first.into_iter().for_each(|(identity, details)| first.add(identity, || details));
     }
     // Members whose views differ may report the same connection. Below the limit, the list has the exact number.
     if first.entries.len() < first.limit {
         matched = first.entries.len() as u64;
     }
     let status = |(Identity { client, destination }, details): (Identity, Details)| {
-        let Details { backend, state, idle_ms, holders: [owner, backup, second_backup], source } = details;
+        let Details { backend, state, idle_ms, holders: [owner, backup, second_backup], source, is_closed } =
+            details;
         let name = services.name_at(destination).map(str::to_owned);
         ConnectionStatus {
             protocol: if destination.protocol == UDP { "udp" } else { "tcp" }.to_owned(),
@@ -261,6 +278,7 @@ fn merge(reports: Reports<Share>, limit: u32, services: &ServiceDirectory) -> Co
             backend: ConnectionBackend { address: backend.address, port: backend.port },
             source: source.map(|source| ConnectionClient { address: source.ip(), port: source.port() }),
             state,
+            closed: is_closed,
             idle_ms: idle_ms.into(),
             owner: owner.unwrap_or_default(),
             backup,

@@ -34,6 +34,7 @@ pub fn refused_reload() -> Reload {
 /// A list with one established connection.
 pub fn connections() -> Connections {
     let connection = ConnectionStatus {
+        closed: false,
         protocol: "tcp".into(),
         client: ConnectionClient { address: [198, 51, 100, 7].into(), port: 1234 },
         service: ConnectionService { name: Some("web".into()), address: [192, 0, 2, 1].into(), port: 80 },

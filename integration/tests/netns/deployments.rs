@@ -170,3 +170,56 @@ fn probes_of_vanished_servers_stay_within_the_arp_limit() {
         .expect("a number");
     assert!((SECONDS..=15 * SECONDS).contains(&sent), "{sent}");
 }
+
+#[test]
+fn deployment_keeps_a_weight_and_another_users_drain() {
+    let mut site = Site::builder(2).api_only().state_dirs().build();
+    site.start("");
+    assert!(apply(&site, &(site.web() + &site.service("api", 81, ""))).status.success());
+    let first = site.backend_address(1);
+    let as_deployer = |line: &str| {
+        let line = line.replace('B', &first);
+        let words: Vec<&str> = line.split(' ').collect();
+        site.command(2, &words).env("SUDO_USER", "deployer").output().expect("phalanx")
+    };
+    let overrides = |member| {
+        let says = |service: &Value| service["backends"][0]["overridden"]["says"].as_str().map(str::to_owned);
+        let services = site.ask(member, "/v1/services");
+        let mut all: Vec<String> =
+            services["services"].as_array().expect("a list").iter().filter_map(says).collect();
+        all.sort();
+        all
+    };
+    site.run_ok(1, &["weight", "5", "web", &first]);
+    site.run_ok(1, &["drain", "api", &first]);
+    assert_outcome(
+        &as_deployer("drain --host B --keep-others --deadline 1m --wait"),
+        0,
+        "was drained by alice",
+    );
+    assert_eq!(overrides(2), ["drain", "drain"]);
+    let undrain = as_deployer("undrain --host B --keep-others --keep-weight --wait --timeout 10s");
+    assert_outcome(&undrain, 0, "except for 1 backend that stays drained");
+    until("the weight is back", || overrides(1) == ["drain", "weight 5"]);
+
+    assert!(!text(&as_deployer("drain web B --for 2s").stderr).contains("will not return"));
+    until("the drain is in force", || overrides(1) == ["drain", "drain"]);
+    until("the weight is back on both", || [1, 2].map(overrides) == [["drain", "weight 5"]; 2]);
+    assert_outcome(&as_deployer("undrain --host B"), 0, "weight 5 (set by alice) is cleared too");
+}
+
+#[test]
+fn wait_that_times_out_says_what_has_changed() {
+    let site = start();
+    let first = site.backend_address(1);
+    apply(&site, &site.web());
+    for (line, is_changed) in [("drain B", true), ("drain B", false), ("backend remove web B", true)] {
+        let line = line.replace('B', &first) + " --wait --timeout 0s --json";
+        let output = site.phalanx(1, &line.split(' ').collect::<Vec<_>>());
+        assert_outcome(&output, 1, "has not finished after 0s");
+        assert_eq!(
+            serde_json::from_slice::<Value>(&output.stdout).expect("one object")["changed"],
+            is_changed
+        );
+    }
+}

@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 
 use phalanx::lab::netns::Netns;
-use phalanx_integration::{KillOnDrop, ip, program};
+use phalanx_integration::{KillOnDrop, ip, nft, program};
 
 const PAGE: &str = include_str!("../../../docs/start/quick-start.md");
 const README: &str = include_str!("../../../README.md");
@@ -28,7 +28,15 @@ fn recipe_for_two_sites_works_as_written() {
             hosts.push((format!("{city}{name}"), router.add_host(site, 0, number).process));
         }
     }
-    follow_on(recipe, &hosts).unwrap_or_else(|log| panic!("{log}"));
+    // The sites pass each other only what the recipe needs. Without pings, `doctor` cannot test the MTU to the other's backends.
+    nft(
+        &router.0,
+        r#"table ip wan { chain c { type filter hook forward priority 0;
+            iifname . oifname != { "site1-0" . "site2-0", "site2-0" . "site1-0" } accept; ct state established accept;
+            udp dport { 7946, 7947 } accept; tcp dport 80 accept; ip protocol icmp accept; drop; }; }"#,
+    );
+    let checked = format!("{recipe}\nOn all four members:\n\n```sh\nphalanx doctor\n```\n");
+    follow_on(&checked, &hosts).unwrap_or_else(|log| panic!("{log}"));
 
     let excerpt =
         README.split("\n## ").find(|section| section.starts_with("Several sites")).expect("the section");

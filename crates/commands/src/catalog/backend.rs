@@ -1,6 +1,7 @@
 //! `phalanx backend add` and `phalanx backend remove`.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
 use hyper::Method;
@@ -12,7 +13,8 @@ use super::edit::{EXIT_STATUS, EditOptions, service_path};
 use super::host_names::{NamedBackend, annotated};
 use crate::client::{Request, escaped};
 use crate::drain_wait;
-use crate::output::print;
+use crate::messages::causes;
+use crate::output::{fail, print};
 
 /// The subcommands of `phalanx backend`.
 #[derive(Debug, clap::Subcommand)]
@@ -44,6 +46,9 @@ pub struct RemoveBackend {
     /// Show the progress, and return when the backend has no active connection in the whole cluster.
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
+    /// With --wait: give up after this time, with exit status 1. The backend stays removed.
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, requires = "wait")]
+    timeout: Option<Duration>,
     #[command(flatten)]
     pub(crate) options: EditOptions,
 }
@@ -110,7 +115,9 @@ async fn add(AddBackend { backend, settings, options }: &AddBackend) -> anyhow::
     options.report(&client, &annotated(response, &resolved), None)
 }
 
-async fn remove(RemoveBackend { backend, wait, options }: &RemoveBackend) -> anyhow::Result<ExitCode> {
+async fn remove(
+    RemoveBackend { backend, wait, timeout, options }: &RemoveBackend,
+) -> anyhow::Result<ExitCode> {
     let client = options.daemon.connection.for_action()?;
     // The daemon explains what is wrong with an unknown name.
     let address = crate::names::backend(&client, Some(&backend.service), &backend.address).await;
@@ -122,6 +129,11 @@ async fn remove(RemoveBackend { backend, wait, options }: &RemoveBackend) -> any
     if !wait || status != ExitCode::SUCCESS {
         return Ok(status);
     }
-    let done = drain_wait::after_removal(&client, &backend.service, &backend.address).await?;
-    Ok(if options.daemon.json { status } else { print(&format!("{done}\n")) })
+    let end = drain_wait::after_removal(&client, &backend.service, &backend.address);
+    // With `--json`, the command has printed its one object already.
+    Ok(match drain_wait::within(*timeout, end).await {
+        Ok(_) if options.daemon.json => status,
+        Ok(done) => print(&format!("{done}\n")),
+        Err(error) => fail(&format!("the backend is removed, but {}", causes(&error))),
+    })
 }

@@ -54,13 +54,14 @@ fn row(connection: &ConnectionStatus, names: &MemberNames) -> Vec<String> {
     let backups: Vec<String> = backup.iter().chain(second_backup).map(u32::to_string).collect();
     let backup_names: Vec<&str> =
         backup.iter().chain(second_backup).map(|id| names.get(*id).unwrap_or("-")).collect();
+    let state = if connection.closed { "closed" } else { connection.state.as_str() };
     vec![
         connection.protocol.clone(),
         SocketAddr::new(client.address, client.port).to_string(),
         dash(service.name.as_deref().unwrap_or_default()),
         SocketAddr::new(service.address, service.port).to_string(),
         connection.backend.key().to_string(),
-        connection.state.as_str().to_owned(),
+        state.to_owned(),
         // Without spaces in a cell, `awk` and `sort` can split the line.
         rough_duration(connection.idle_ms).replace(' ', ""),
         connection.owner.to_string(),
@@ -87,6 +88,10 @@ mod tests {
         );
         answer.matched = 1;
         assert!(connections(&answer).ends_with("lb2,-\n1 connection\n"));
+        answer.connections[0].state = phalanx_admin::ConnectionState::Reset;
+        assert!(connections(&answer).contains("  reset  "));
+        answer.connections[0].closed = true;
+        assert!(connections(&answer).contains("  closed  "));
         (answer.connections, answer.matched) = (Vec::new(), 0);
         answer.coverage.warnings.push("member 2 is absent".into());
         assert_eq!(connections(&answer), "0 connections\nwarning: member 2 is absent\n");

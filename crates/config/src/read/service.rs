@@ -210,6 +210,13 @@ fn method(section: &mut Section<'_, '_>, ports: Option<&At<RangeInclusive<u16>>>
     Some(method)
 }
 
+/// Splits `HOST:PORT`.
+fn host_with_port(text: &str) -> Option<(&str, u16)> {
+    let (host, port) = text.split_once(':')?;
+    crate::HostName::parse(host)?;
+    Some((host, port.parse().ok()?))
+}
+
 /// Reads a backend's address, and explains what to do with several, or with a port. `method` is the service's.
 pub(crate) fn backend_address(value: &DeValue<'_>, method: Option<Method>) -> values::Read<IpAddr> {
     values::unicast(value).map_err(|(kind, message)| {
@@ -220,6 +227,12 @@ pub(crate) fn backend_address(value: &DeValue<'_>, method: Option<Method>) -> va
                 }
                 _ => (kind, format!("{message}; {}", keepalived_terms::SAME_PORT)),
             }
+        } else if let Some((host, port)) = value.as_str().and_then(host_with_port) {
+            let advice = match method {
+                Some(Method::Nat | Method::Snat) => format!(" and port = {port}"),
+                _ => format!("; {}", keepalived_terms::SAME_PORT),
+            };
+            (kind, format!("an address has no port: write address = \"{host}\"{advice}"))
         } else if values::is_several(value) {
             (
                 kind,

@@ -16,7 +16,7 @@ use crate::syntax::large_tree::with_parsed;
 use crate::syntax::{document, json, size_limits, values};
 
 /// A text that is a host name, and not a mistyped address.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostName(String);
 
 impl HostName {
@@ -82,25 +82,28 @@ impl ResolvedDocument {
     }
 }
 
-/// Replaces each host name in a backend's `address`, and gives the backend that name unless it has one. `look_up` is called once
-/// for each name. An invalid document is returned as it is, for the validator to report.
+/// Replaces each host name in a backend's `address`, and gives the backend that name unless it has one. `look_up` gets each name
+/// once, and returns their results in that order. An invalid document is returned as it is, for the validator to report.
 pub fn resolve_host_names(
     file: &Path,
     text: &str,
     format: DocumentFormat,
-    mut look_up: impl FnMut(&HostName) -> io::Result<Vec<IpAddr>>,
+    look_up: impl FnOnce(&[HostName]) -> Vec<io::Result<Vec<IpAddr>>>,
 ) -> Result<ResolvedDocument, Vec<ConfigError>> {
     let mut resolved = ResolvedDocument::default();
-    let mut answers = HashMap::new();
+    let occurrences = occurrences(text, format);
+    let hosts: BTreeSet<HostName> = occurrences.iter().map(|one| one.host.clone()).collect();
+    let hosts = Vec::from_iter(hosts);
+    let answers: HashMap<&HostName, _> = hosts.iter().zip(look_up(&hosts)).collect();
     let mut errors = Vec::new();
     let mut copied = 0;
     let mut line = 1;
-    for Occurrence { host, span, vip, takes_name, is_inline } in occurrences(text, format) {
+    for Occurrence { host, span, vip, takes_name, is_inline } in occurrences {
         let before = &text[copied..span.start];
         line += before.matches('\n').count();
         resolved.text += before;
         copied = span.end;
-        match host.choose(answers.entry(host.clone()).or_insert_with(|| look_up(&host)), vip) {
+        match host.choose(&answers[&host], vip) {
             Ok(address) => {
                 let _ = write!(resolved.text, "\"{address}\"");
                 resolved.notes.insert(host.describe(address));
@@ -137,7 +140,7 @@ struct Occurrence {
     /// The name's place, with its quotes.
     span: Range<usize>,
     vip: Option<IpAddr>,
-    /// The backend has no name, and no other of its service has this one.
+    /// The backend has no name, and no backend of its service on another host has this one.
     takes_name: bool,
     is_inline: bool,
 }
@@ -158,7 +161,9 @@ fn occurrences(text: &str, format: DocumentFormat) -> Vec<Occurrence> {
 fn in_service(text: &str, format: DocumentFormat, service: &Spanned<DeValue<'_>>) -> Vec<Occurrence> {
     let vip = string(service, "address").and_then(|address| address.parse().ok());
     let backends = || items(service.get_ref().get("backend"));
-    let mut names: BTreeSet<&str> = backends().filter_map(|backend| string(backend, "name")).collect();
+    let taken: BTreeSet<&str> = backends()
+        .filter_map(|backend| string(backend, "name").filter(|name| string(backend, "address") != Some(name)))
+        .collect();
     let mut found = Vec::new();
     for backend in backends() {
         let Some((address, written)) = backend.get_ref().get("address").zip(string(backend, "address"))
@@ -171,7 +176,7 @@ fn in_service(text: &str, format: DocumentFormat, service: &Spanned<DeValue<'_>>
             // A JSON string's span is only its closing quote.
             span.start = text[..span.start].rfind('"').unwrap_or(span.start);
         }
-        let takes_name = backend.get_ref().get("name").is_none() && names.insert(written);
+        let takes_name = backend.get_ref().get("name").is_none() && !taken.contains(written);
         let is_inline = text.as_bytes().get(backend.span().start) == Some(&b'{');
         found.push(Occurrence { host, span, vip, takes_name, is_inline });
     }
@@ -192,7 +197,7 @@ mod tests {
 
     fn resolve(text: &str, format: DocumentFormat) -> Result<ResolvedDocument, Vec<ConfigError>> {
         let mut asked = BTreeSet::new();
-        resolve_host_names(Path::new("f"), text, format, |host| {
+        let look_up = |host: &HostName| {
             assert!(asked.insert(host.0.clone()), "{host:?} is resolved twice");
             let addresses = match host.as_str() {
                 "app" => "fd00::21 10.0.1.21 10.0.1.21",
@@ -200,7 +205,8 @@ mod tests {
                 _ => return Err(io::ErrorKind::NotFound.into()),
             };
             Ok(addresses.split(' ').map(|address| address.parse().unwrap()).collect())
-        })
+        };
+        resolve_host_names(Path::new("f"), text, format, |hosts| hosts.iter().map(look_up).collect())
     }
 
     const SERVICE: &str = "[[service]]\naddress = \"10.0.1.100\"\n";
@@ -214,7 +220,11 @@ mod tests {
             ),
             (
                 r#"backend = [{ address = "app" }, { address = "app", port = 81 }]"#,
-                r#"backend = [{ address = "10.0.1.21", name = "app" }, { address = "10.0.1.21", port = 81 }]"#,
+                r#"backend = [{ address = "10.0.1.21", name = "app" }, { address = "10.0.1.21", name = "app", port = 81 }]"#,
+            ),
+            (
+                r#"backend = [{ address = "app" }, { address = "10.0.1.9", name = "app" }]"#,
+                r#"backend = [{ address = "10.0.1.21" }, { address = "10.0.1.9", name = "app" }]"#,
             ),
             (
                 r#"backend = [{ name = "a", address = "app" }]"#,

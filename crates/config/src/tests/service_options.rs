@@ -134,6 +134,7 @@ fn nat_service_is_checked_against_its_backends() {
         ("", &[one, "address = \"10.0.2.21\", port = 80"], "backend.address", "backend 10.0.2.21:80 twice"),
         ("", &["address = \"10.0.2.21\", port = 0", one], "backend.port", "below 1"),
         ("", &["address = \"10.0.2.21:8080\""], "backend.address", "(without the port), and port = 8080"),
+        ("", &["address = \"app1:8080\""], "backend.address", "write address = \"app1\" and port = 8080"),
         ("", &["address = \"fd00::21\""], "backend.address", "method \"nat\" needs"),
         ("", &["address = \"10.0.1.11\""], "backend.address", "a member's address"),
         ("", &["address = \"10.0.1.12\""], "backend.address", "a member's address"),

@@ -70,6 +70,7 @@ impl Control {
 
 /// Installs the planner's forwarding plan in the forwarder.
 pub(super) fn install(forwarder: &dyn Forwarder, planner: &Planner, events: &mut VecDeque<Event>) {
+    forwarder.collect_unserved_clients(&planner.services_that_log_unserved());
     events.push_back(match forwarder.install(planner.plan()) {
         Ok(()) => Event::Installed(planner.destinations()),
         Err(error) => Event::NotInstalled(error),
@@ -191,7 +192,7 @@ impl Flows for OwnFlows<'_> {
             self.ended.schedule(self.now, self.planner, record, true);
             self.dormant.has_unseen |= record.is_dormant();
             self.source_nat.handle_record(record);
-            self.connection_log.handle_peer_record(self.planner, record);
+            self.connection_log.handle_peer_record(self.local, self.planner, self.forwarder, record);
         }
         answers
     }

@@ -250,9 +250,13 @@ impl Control {
                 }
             }
             Action::EvictDormant(record) => _ = self.evict_dormant(now, &record),
-            Action::AskServer(record) => self.source_nat.probes.ask_once(now, &record),
+            Action::AskServer(record) => {
+                self.connection_log.handle_probe(&self.planner, &*self.forwarder, &record);
+                self.source_nat.probes.ask_once(now, &record);
+            }
             Action::End(current) => {
-                self.connection_log.handle_end_by_server(&self.planner, &*self.forwarder, &current);
+                let local = self.settings.local;
+                self.connection_log.handle_end_by_server(local, &self.planner, &*self.forwarder, &current);
                 let flags = current.flags.with(FlowFlags::LOCAL | FlowFlags::DORMANT, false);
                 let update = current.update.wrapping_add(1);
                 self.update_records(now, vec![Record { state: FlowState::Reset, update, flags, ..current }]);

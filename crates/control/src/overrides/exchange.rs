@@ -115,7 +115,13 @@ impl OverrideExchange {
         if self.overrides.is_empty() {
             return;
         }
-        let due = Arc::make_mut(&mut self.overrides).poll_due(now);
+        let overrides = Arc::make_mut(&mut self.overrides);
+        let restored = overrides.restore_weights(now);
+        let mut due = overrides.poll_due(now);
+        if !restored.is_empty() {
+            due.extend(restored.into_iter().map(|subject| (subject, Due::Ends)));
+            self.share();
+        }
         self.events.extend((!due.is_empty()).then_some(OverrideEvent::Changed));
         self.events.extend(due.into_iter().map(|(subject, due)| match due {
             Due::Ends => OverrideEvent::Replaced(subject),

@@ -29,7 +29,8 @@ impl Overrides {
             }
             let value = if is_drained { OverrideValue::Drain } else { OverrideValue::File };
             let ends = ends_in_ms.map(|ms| self.deadline(now, ms));
-            let record = Override { version, value, author, ends, resets: None, is_inferred: false };
+            let record =
+                Override { version, value, author, ends, resets: None, is_inferred: false, replaced: None };
             self.records.insert(subject.clone(), record);
             changed.push(subject);
         }

@@ -3,7 +3,7 @@
 //! Version 0.2 sends a list of records that identify a service by name. Later versions append a second list with each
 //! record's service identity, which 0.2 ignores as trailing bytes. The records of NAT backends are in a third list,
 //! so that a version without NAT ignores them instead of applying them to every port of the address. Blocks and
-//! sites are in two more lists, which versions before 0.4 ignore.
+//! sites are in two more lists, which versions before 0.4 ignore. Versions before 0.8 ignore the replaced weights.
 
 use std::net::IpAddr;
 
@@ -29,6 +29,9 @@ pub struct WireOverrides {
     /// The records of sites.
     #[serde(default)]
     pub sites: Vec<WireSite>,
+    /// The weights that drains have replaced.
+    #[serde(default)]
+    pub replaced_weights: Vec<WireReplacedWeight>,
 }
 
 impl WireOverrides {
@@ -56,7 +59,9 @@ impl WireOverrides {
             }
         }
         let blocks = self.blocks.iter_mut().map(|block| &mut block.ends_in_ms);
-        for left in blocks.chain(self.sites.iter_mut().map(|site| &mut site.ends_in_ms)).flatten() {
+        let sites = self.sites.iter_mut().map(|site| &mut site.ends_in_ms);
+        let weights = self.replaced_weights.iter_mut().map(|weight| &mut weight.ends_in_ms);
+        for left in blocks.chain(sites).chain(weights).flatten() {
             *left = left.saturating_sub(elapsed_ms);
         }
         self
@@ -125,4 +130,15 @@ pub struct WireNatOverride {
     pub(super) identity: WireIdentity,
     /// The backend's port. Its address is in the record's subject.
     pub(super) port: u16,
+}
+
+/// The weight that a drain has replaced.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WireReplacedWeight {
+    /// The version of the drain's record.
+    pub(super) drain: Version,
+    pub(super) weight: u32,
+    pub(super) author: String,
+    /// The time left until the weight expires.
+    pub(super) ends_in_ms: Option<u64>,
 }

@@ -48,6 +48,14 @@ macro_rules! delegate_forwarder {
             self.$engine.take_unrouted_replies()
         }
 
+        fn collect_unserved_clients(&self, services: &[$crate::ServiceKey]) {
+            self.$engine.collect_unserved_clients(services);
+        }
+
+        fn take_unserved_clients(&self) -> Vec<$crate::UnservedClient> {
+            self.$engine.take_unserved_clients()
+        }
+
         fn traffic(&self) -> $crate::Totals {
             self.$engine.traffic()
         }

@@ -29,6 +29,7 @@ mod syn_flood_guard;
 #[cfg(test)]
 mod tests;
 mod traffic_counters;
+mod unserved_clients;
 mod young_flows;
 
 use std::collections::VecDeque;
@@ -48,6 +49,8 @@ use phalanx_flow::source_nat::SYN_COPY_BYTES;
 use phalanx_flow::{FlowEntry, FlowEvent, FlowKey, Record, TIMESTAMP_MS_BITS};
 use rate_limiter::RateLimiter;
 use recent_flows::Recent;
+pub use unserved_clients::UnservedClient;
+use unserved_clients::UnservedClients;
 
 use crate::counters::SharedCounters;
 use crate::plan::{NextHops, Plan};
@@ -83,6 +86,7 @@ pub struct Engine {
     /// When each lost flow was last reset.
     lost: Mutex<Recent<u64>>,
     unrouted: Mutex<Recent<()>>,
+    unserved: UnservedClients,
     fragments: Mutex<Fragments>,
     pub(crate) held: Mutex<WaitingFrames>,
     events: Mutex<VecDeque<FlowEvent>>,
@@ -144,6 +148,7 @@ impl Engine {
             syns: Mutex::default(),
             lost: Mutex::default(),
             unrouted: Mutex::default(),
+            unserved: UnservedClients::default(),
             fragments: Mutex::default(),
             held: Mutex::default(),
             events: Mutex::default(),

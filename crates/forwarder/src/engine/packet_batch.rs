@@ -408,6 +408,9 @@ impl Batch<'_> {
         self.count(decision.outcome);
         if let Verdict::Drop(reason) = decision.verdict {
             self.engine.counters.count_drop(reason.into());
+            if reason == DropReason::NoBackend {
+                self.engine.note_unserved_client(packet);
+            }
         }
     }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use phalanx_control::overrides::{
-    WireBlock, WireIdentity, WireNatOverride, WireOverride, WireOverrides, WireSite,
+    WireBlock, WireIdentity, WireNatOverride, WireOverride, WireOverrides, WireReplacedWeight, WireSite,
 };
 use phalanx_control::peer_replies::{NoReply, Replies};
 use phalanx_control::reset_agreement::{ServiceBackend, Vote};
@@ -69,7 +69,7 @@ requests! {
     /// Asks whether the receiver reaches backends of these services. Since version 0.2.
     Serves(Vec<ServiceKey>) -> phalanx_fitness::Serves;
     /// Carries all of the sender's overrides: see [`WireOverrides`]. Since version 0.2.
-    Overrides(Vec<WireOverride>, Appended<Vec<Option<WireIdentity>>>, Appended<Vec<WireNatOverride>>, Appended<Vec<WireBlock>>, Appended<Vec<WireSite>>) -> OverridesReply;
+    Overrides(Vec<WireOverride>, Appended<Vec<Option<WireIdentity>>>, Appended<Vec<WireNatOverride>>, Appended<Vec<WireBlock>>, Appended<Vec<WireSite>>, Appended<Vec<WireReplacedWeight>>) -> OverridesReply;
     /// Asks for the receiver's vote on each of these backends. Since version 0.3.
     Votes(Vec<ServiceBackend>) -> Vec<Vote>;
     /// Asks which VIPs the receiver can advertise. It is sent only to members that gossip an offer.
@@ -108,7 +108,7 @@ requests! {
     /// Has the receiver evict some of its flows. Since version 0.5.
     Evict(super::status::EvictionOrder) -> bool;
     /// Like [`Connections`], with the addresses and ports that backends see with source NAT. Since version 0.5.
-    SourcedConnections(Vec<u32>, phalanx_status::Selection, Option<SocketAddr>) -> Option<(Vec<Option<SocketAddr>>, phalanx_status::Share)>;
+    SourcedConnections(Vec<u32>, phalanx_status::Selection, Option<SocketAddr>) -> Option<SourcedShare>;
     /// Has the receiver release the pins that this service had before this timestamp. Since version 0.6.
     ReleasePins(ServiceKey, u64) -> bool;
     /// Asks which of the sender's probes of a stateful filter arrive. Since version 0.6.
@@ -150,6 +150,9 @@ impl<T: DeserializeOwned> Reply for T {
     }
 }
 
+/// A share of connections, with the source of each, and since version 0.8 whether it has closed cleanly.
+pub(super) type SourcedShare = (Vec<Option<SocketAddr>>, phalanx_status::Share, Appended<Vec<bool>>);
+
 /// A reply that another crate encodes and decodes.
 pub(super) struct Opaque(pub(super) Vec<u8>);
 
@@ -161,7 +164,7 @@ impl Reply for Opaque {
 
 /// A value that a later version has appended to a message. Older versions send none, which decodes as the default.
 #[derive(Debug, Serialize)]
-pub(super) struct Appended<T>(T);
+pub(super) struct Appended<T>(pub(super) T);
 
 impl<'de, T: Default + Deserialize<'de>> Deserialize<'de> for Appended<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -285,16 +288,32 @@ impl Peers {
 }
 
 impl From<WireOverrides> for Overrides {
-    fn from(WireOverrides { records, identities, nat, blocks, sites }: WireOverrides) -> Self {
-        Self(records, Appended(identities), Appended(nat), Appended(blocks), Appended(sites))
+    fn from(
+        WireOverrides { records, identities, nat, blocks, sites, replaced_weights }: WireOverrides,
+    ) -> Self {
+        Self(
+            records,
+            Appended(identities),
+            Appended(nat),
+            Appended(blocks),
+            Appended(sites),
+            Appended(replaced_weights),
+        )
     }
 }
 
 impl From<Overrides> for WireOverrides {
     fn from(
-        Overrides(records, Appended(identities), Appended(nat), Appended(blocks), Appended(sites)): Overrides,
+        Overrides(
+            records,
+            Appended(identities),
+            Appended(nat),
+            Appended(blocks),
+            Appended(sites),
+            Appended(replaced_weights),
+        ): Overrides,
     ) -> Self {
-        Self { records, identities, nat, blocks, sites }
+        Self { records, identities, nat, blocks, sites, replaced_weights }
     }
 }
 
@@ -307,12 +326,13 @@ pub(super) struct OverridesReply {
     nat: Appended<Vec<WireNatOverride>>,
     blocks: Appended<Vec<WireBlock>>,
     sites: Appended<Vec<WireSite>>,
+    replaced_weights: Appended<Vec<WireReplacedWeight>>,
 }
 
 impl OverridesReply {
     pub(super) fn new(own: WireOverrides, not_stored: Option<String>) -> Self {
-        let Overrides(records, identities, nat, blocks, sites) = own.into();
-        Self { records, identities, not_stored: Appended(not_stored), nat, blocks, sites }
+        let Overrides(records, identities, nat, blocks, sites, replaced_weights) = own.into();
+        Self { records, identities, not_stored: Appended(not_stored), nat, blocks, sites, replaced_weights }
     }
 
     /// The reason why the receiver could not store the overrides.
@@ -322,7 +342,8 @@ impl OverridesReply {
 
     /// The receiver's overrides.
     pub(super) fn into_overrides(self) -> WireOverrides {
-        Overrides(self.records, self.identities, self.nat, self.blocks, self.sites).into()
+        Overrides(self.records, self.identities, self.nat, self.blocks, self.sites, self.replaced_weights)
+            .into()
     }
 }
 
@@ -390,7 +411,7 @@ mod tests {
             (PushPull(vec![7]).encode(), &[0, 1, 7][..]),
             (Flow(client, vip, 6).encode(), &[1, 0, 10, 0, 0, 1, 2, 0, 10, 0, 0, 3, 4, 6]),
             (Serves(Vec::new()).encode(), &[2, 0]),
-            (Overrides::from(WireOverrides::default()).encode(), &[3, 0, 0, 0, 0, 0]),
+            (Overrides::from(WireOverrides::default()).encode(), &[3, 0, 0, 0, 0, 0, 0]),
             (Votes(Vec::new()).encode(), &[4, 0]),
             (Offer().encode(), &[5]),
             (Usage(vec![9]).encode(), &[6, 1, 9]),
@@ -408,6 +429,10 @@ mod tests {
         let decode = |body: &[u8]| Incoming::decode(body, oneshot::channel().0);
         assert!(matches!(decode(&[3, 0]), Ok(Incoming::Overrides(..))));
         assert!(matches!(decode(&[3, 0, 0, 0]), Ok(Incoming::Overrides(..))), "version 0.3 sends no blocks");
+        assert!(
+            matches!(decode(&[3, 0, 0, 0, 0, 0]), Ok(Incoming::Overrides(..))),
+            "0.7 sends no replaced weights"
+        );
         assert!(decode(&[3]).is_err() && decode(&[99]).is_err());
         let not_stored =
             |bytes: &[u8]| OverridesReply::decode(bytes.to_vec()).map(|reply| reply.not_stored.0);

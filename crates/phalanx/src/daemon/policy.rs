@@ -28,6 +28,7 @@ pub(super) mod site_return;
 pub(super) mod sources;
 pub(super) mod status_problems;
 pub(super) mod superseded_views;
+mod undrain;
 
 #[cfg(test)]
 mod tests;

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_flow::{MemberId, Record};
+use phalanx_flow::{FlowState, MemberId, Record};
 use phalanx_forwarder::{BackendKey, FlowClass, ScanCursor};
 use tokio::sync::{mpsc, oneshot};
 
@@ -34,6 +34,8 @@ pub struct RowTable {
     pub holders: Box<dyn Fn(&Record) -> Holders>,
     /// Returns the address and port that a record's backend sees with source NAT.
     pub source: Box<SourceOf>,
+    /// Returns whether this member has seen the server's FIN of a record. It reads the flow table.
+    pub has_server_fin: Box<dyn Fn(&Record) -> bool>,
     /// The member's services.
     pub services: ServiceDirectory,
 }
@@ -156,7 +158,7 @@ fn scan(
                 let (holders, source) =
                     *found.get_or_insert_with(|| ((rows.holders)(&record), (rows.source)(&record)));
                 if search.selection.source.is_none_or(|wanted| source == Some(wanted)) {
-                    search.add(local, (identity, source), &record, holders);
+                    search.add(local, rows, (identity, source), &record, holders);
                 }
             }
         }
@@ -174,6 +176,7 @@ impl Search {
     fn add(
         &mut self,
         local: MemberId,
+        rows: &RowTable,
         (identity, source): (Identity, Option<SocketAddr>),
         record: &Record,
         holders: Holders,
@@ -189,7 +192,11 @@ impl Search {
             if let Some(grouping) = self.grouping {
                 self.tally.add(identity.client.ip(), grouping, record.state);
             }
-            self.first.add(identity, Details { backend, state, idle_ms: record.idle_ms, holders, source });
+            self.first.add(identity, || {
+                let is_closed =
+                    record.state == FlowState::Reset && source.is_some() && (rows.has_server_fin)(record);
+                Details { backend, state, idle_ms: record.idle_ms, holders, source, is_closed }
+            });
         }
     }
 }

@@ -44,6 +44,7 @@ fn scanner(id: u32, scans: &Arc<AtomicUsize>) -> Scanner {
             (cursor.part == 0).then_some(ScanCursor { part: 1, position: None })
         },
         move || RowTable {
+            has_server_fin: Box::new(|_| false),
             settled_view: Some(7),
             holders: Box::new(holders),
             source: Box::new(|_| None),

@@ -15,10 +15,10 @@ use super::source_nat::{ANSWER_ARP, prefix};
 use super::{MEMBERS, NatSite, web, web_backends};
 
 /// A port on which the site has no server of its own.
-const PORT: u16 = 9000;
+pub(super) const PORT: u16 = 9000;
 
 /// Renders a service of each family on this port, without health checks.
-fn services(port: u16, lines: &str, backends: impl Fn(Family) -> Vec<SocketAddr>) -> String {
+pub(super) fn services(port: u16, lines: &str, backends: impl Fn(Family) -> Vec<SocketAddr>) -> String {
     let service = |family: Family| {
         let backend = |at: &SocketAddr| format!("{{ address = \"{}\", port = {} }}", at.ip(), at.port());
         format!(
@@ -39,7 +39,7 @@ fn total(site: &NatSite, name: &str) -> usize {
 }
 
 /// Opens a connection through the VIP, and returns the client's end and the server's.
-fn open(site: &NatSite, vip: SocketAddr, listener: &TcpListener) -> [TcpStream; 2] {
+pub(super) fn open(site: &NatSite, vip: SocketAddr, listener: &TcpListener) -> [TcpStream; 2] {
     let client = site.network.client.connect(vip, SOON).unwrap();
     let mut server = None;
     until("the server accepts", || {

@@ -1,11 +1,15 @@
 //! `log_connections`: the cluster reports each connection once, with its end.
 
-use phalanx_flow::packet::tcp_flags::{ACK, FIN, RST};
+use phalanx_flow::packet::tcp_flags::{ACK, FIN, RST, SYN};
 
 use super::source_nat::{CLIENT, SERVER, snat_service};
 use super::*;
-use crate::ConnectionEnd::{ClientReset, Closed, Evicted, Idle, Refused, ServerReset};
+use crate::ConnectionEnd::{
+    ClientReset, Closed, Evicted, Idle, Incomplete, NoBackend, Refused, ServerReset, Unanswered,
+};
 use crate::control::source_nat::server_probes::MIN_AGE;
+
+const SECOND: Duration = Duration::from_secs(1);
 
 fn logging(service: Service) -> Cluster {
     Cluster::of_three(&[Service { logs_connections: true, ..service }])
@@ -45,7 +49,7 @@ fn connection_is_logged_once_wherever_it_enters() {
             ("S A R", &[ClientReset]),
             ("S A . R . FA", &[ClientReset]),
             ("S A FA . S A FA", &[Closed, Closed]),
-            ("S", &[]),
+            ("S . S A FA", &[Closed]),
             ("S R", &[]),
         ] {
             for member in 1..=3 {
@@ -77,7 +81,7 @@ fn duration_includes_a_download_after_the_clients_fin() {
     }
     cluster.pass(6 * TICK);
     let [logged] = cluster.logged()[..] else { panic!("one connection") };
-    assert_eq!((logged.key, logged.backend, logged.source), (key(0), backend(), None));
+    assert_eq!((logged.key, logged.backend, logged.source), (key(0), Some(backend()), None));
     assert!(logged.duration_ms.abs_diff(7_000) <= 2, "{logged:?}");
 }
 
@@ -131,4 +135,105 @@ fn source_nat_adds_the_source_and_the_servers_part() {
 
     cluster.refuse(2);
     assert_eq!(cluster.ends_within(2 * LINGER), [Refused]);
+}
+
+/// A cluster whose service has source NAT, and outlasts the probes.
+fn logging_snat() -> Cluster {
+    let mut service = snat_service(1, 0);
+    service.settings.idle = 600 * SECOND;
+    service.settings.dormant = 600 * SECOND;
+    service.settings.linger = 60 * SECOND;
+    logging(service)
+}
+
+#[test]
+fn servers_reset_is_logged_once_with_its_time_wherever_the_probe_is_answered() {
+    for is_half_closed in [false, true] {
+        for holder in 0..2 {
+            let mut cluster = logging_snat();
+            let member = cluster.holders(0)[holder];
+            let reply = cluster.open_translated(member, 0);
+            if is_half_closed {
+                cluster.segment(member, key(0), FIN | ACK, CLIENT + 1, SERVER + 1);
+            }
+            cluster.pass(5 * SECOND);
+            cluster.segment(member, reply, RST, SERVER + 1, 0);
+            for _ in 0..20 {
+                if let Some(probe) = cluster.sent_after(SECOND / 10, 0).to_server {
+                    cluster.segment(member, reply, RST | ACK, 0, probe.tcp_sequence.wrapping_add(1));
+                }
+            }
+            cluster.pass(2 * SECOND);
+            let logged = cluster.logged();
+            let case = format!("half closed: {is_half_closed}, holder {holder}: {logged:?}");
+            assert!(matches!(logged[..], [EndedConnection { end: ServerReset, .. }]), "{case}");
+            assert!((5_000..5_200).contains(&logged[0].duration_ms), "{case}");
+            assert_eq!(cluster.ends_within(100 * SECOND), [], "{case}");
+        }
+    }
+}
+
+#[test]
+fn forged_reset_does_not_change_a_clean_close() {
+    let mut cluster = logging_snat();
+    let reply = cluster.open_translated(1, 0);
+    cluster.segment(1, key(0), FIN | ACK, CLIENT + 1, SERVER + 1);
+    cluster.segment(1, reply, RST, SERVER + 1, 0);
+    cluster.pass(4 * SECOND);
+    assert_eq!(cluster.logged(), []);
+    cluster.segment(1, reply, FIN | ACK, SERVER + 1, CLIENT + 2);
+    cluster.pass(2 * SECOND);
+    let [logged] = cluster.logged()[..] else { panic!("one connection") };
+    assert!(logged.end == Closed && (4_000..=5_000).contains(&logged.duration_ms), "{logged:?}");
+}
+
+#[test]
+fn failed_handshake_gets_one_line_for_all_its_retransmissions() {
+    let plain = || {
+        let mut service = service();
+        service.settings.half_open = 10 * SECOND;
+        logging(service)
+    };
+    for (mut cluster, is_answered, expected) in [
+        (logging_snat(), false, Unanswered),
+        (logging_snat(), true, Incomplete),
+        (plain(), false, Incomplete),
+    ] {
+        for attempt in 0..2 {
+            let mut logged = Vec::new();
+            for pause in [1, 2, 4, 8, 16, 32, 90] {
+                let syn = cluster.segment(1, key(0), SYN, CLIENT + attempt, 0).to_server.expect("a SYN");
+                if is_answered {
+                    cluster.segment(1, syn.key.reversed(), SYN | ACK, SERVER, CLIENT + attempt + 1);
+                }
+                cluster.pass(pause * SECOND);
+                logged.extend(cluster.logged());
+                assert_eq!(logged.len(), usize::from(pause >= 16), "after {pause} s: {logged:?}");
+            }
+            assert!(
+                matches!(logged[..], [one] if one.end == expected && one.backend.is_some()),
+                "{logged:?}"
+            );
+            assert!((14_000..=15_100).contains(&logged[0].duration_ms), "{logged:?}");
+        }
+    }
+}
+
+#[test]
+fn client_without_a_backend_gets_one_line_for_each_attempt() {
+    for (logs_connections, refuses) in [(true, true), (true, false), (false, true)] {
+        let mut cluster = Cluster::of_three(&[Service { logs_connections, ..service() }]);
+        for (control, _) in cluster.members.values_mut() {
+            control.set_usable(cluster.now, &[Vec::new()]);
+            control.planner.set_refusing(0, refuses);
+            control.install();
+        }
+        for sequence in [CLIENT, CLIENT, CLIENT + 1] {
+            assert_eq!(cluster.segment(1, key(0), SYN, sequence, 0).to_server, None);
+            cluster.segment(1, key(1), ACK, sequence, SERVER);
+            cluster.pass(SECOND);
+        }
+        let logged: Vec<_> = cluster.logged().iter().map(|one| (one.key, one.backend, one.end)).collect();
+        assert_eq!(logged, vec![(key(0), None, NoBackend); if logs_connections { 2 } else { 0 }]);
+    }
 }

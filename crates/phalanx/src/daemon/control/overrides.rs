@@ -125,6 +125,9 @@ impl OverrideDriver {
         let timed = requests.iter().filter(|request| request.lasts.is_some());
         phalanx_config::first(timed.filter_map(|request| {
             let set = self.current().get(now, &request.subject).filter(|set| set.ends.is_none())?;
+            if request.value == OverrideValue::Drain && matches!(set.value, OverrideValue::Weight(_)) {
+                return None;
+            }
             let name = name_lookup::describe(self.current(), &request.subject);
             Some(format!(
                 "{name}: this replaces a lasting override by {}, which will not return afterwards",

@@ -7,7 +7,7 @@ use phalanx_admin::{Done, Order, Refusal};
 use phalanx_advertise::Advertisements;
 use phalanx_config::{MAX_WEIGHT, Protocol, ServiceSpec};
 use phalanx_control::overrides::{
-    Cause, MAX_DURATION, OverrideExchange, OverrideRequest, OverrideValue, Subject, operator,
+    Cause, MAX_DURATION, Override, OverrideExchange, OverrideRequest, OverrideValue, Subject, operator,
 };
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
@@ -32,14 +32,14 @@ pub(in crate::daemon) fn drain_exception<'a>(
 }
 
 /// What a request names.
-enum Target<'a> {
+pub(super) enum Target<'a> {
     /// One backend of a service, or all of its backends on one address.
     Backends(&'a ServiceSpec, Vec<BackendKey>),
     Member(MemberId),
 }
 
 impl Target<'_> {
-    fn subjects(&self) -> Vec<Subject> {
+    pub(super) fn subjects(&self) -> Vec<Subject> {
         match self {
             Self::Backends(service, keys) => {
                 keys.iter().map(|key| Subject::Backend(service.key(), *key)).collect()
@@ -69,6 +69,8 @@ impl Actions<'_> {
         order: &Order,
         vips: &Advertisements,
     ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+        refuse_keep_weight(order)?;
+        refuse_keep_others_without_host(order)?;
         if let Some(site) = &order.site {
             return self.prepare_site_drain(order, site, vips);
         }
@@ -87,6 +89,8 @@ impl Actions<'_> {
             "a site has no weight; drain it, or give each member a weight",
         )?;
         refuse_if(order.dry_run, "dry_run", "only a drain has a dry run; omit it")?;
+        refuse_keep_weight(order)?;
+        refuse_if(order.keep_others, "keep_others", "a weight replaces any drain; omit it")?;
         let weight = order.weight.filter(|weight| *weight <= MAX_WEIGHT).ok_or_else(|| {
             Refusal::Invalid(
                 "weight",
@@ -120,7 +124,19 @@ impl Actions<'_> {
                 lasts,
                 deadline,
             };
-            requests.extend(target.subjects().into_iter().map(request));
+            for request in target.subjects().into_iter().map(request) {
+                let Some(set) = self.drain_to_keep(order, &request.subject).filter(|_| takes_none(value))
+                else {
+                    requests.push(request);
+                    continue;
+                };
+                done.warnings.push(self.warn_of_kept_drain(&request.subject, set));
+                // A dry run forecasts for the subjects of the requests.
+                let is_unchanged = !set.is_provisional() && (deadline.is_none() || set.resets.is_some());
+                if order.dry_run || !is_unchanged {
+                    requests.push(self.renewed(set, request));
+                }
+            }
         }
         if let (Some(host), [_, _, ..]) = (&order.host, &targets[..]) {
             let services = targets.len();
@@ -157,7 +173,7 @@ impl Actions<'_> {
         value: OverrideValue,
         (lasts, deadline): (Option<Duration>, Option<Duration>),
     ) -> Result<(String, Option<String>), Refusal> {
-        let takes_none = matches!(value, OverrideValue::Drain | OverrideValue::Weight(0));
+        let takes_none = takes_none(value);
         let done = match target {
             Target::Member(id) => {
                 let has_server =
@@ -203,11 +219,10 @@ impl Actions<'_> {
                         self.exchange.overrides().get(self.now, &Subject::Backend(service.key(), **backend));
                     set.is_some_and(|set| set.cause() == Some(Cause::Failure))
                 };
-                // An override that expires would return the backend too.
-                if let Some(backend) = backends
-                    .iter()
-                    .find(has_failed)
-                    .filter(|_| (!takes_none || lasts.is_some()) && !order.force)
+                // An override that expires would return the backend too. The drain of a host leaves that drain in force.
+                let would_return = !takes_none || lasts.is_some() && order.host.is_none();
+                if let Some(backend) =
+                    backends.iter().find(has_failed).filter(|_| would_return && !order.force)
                 {
                     let reason = format!(
                         "backend {backend} of service {} has failed, and stays drained because on_recovery is \"manual\"; nothing \
@@ -250,101 +265,44 @@ impl Actions<'_> {
         Ok((done, warning))
     }
 
-    pub(in crate::daemon) fn prepare_undrain(
-        &self,
-        order: &Order,
-    ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
-        if let Some(site) = &order.site {
-            return self.prepare_site_undrain(order, site);
-        }
-        for (is_present, field) in [
-            (order.weight.is_some(), "weight"),
-            (order.deadline_ms.is_some(), "deadline_ms"),
-            (order.for_ms.is_some(), "for_ms"),
-            (order.dry_run, "dry_run"),
-        ] {
-            refuse_if(
-                is_present,
-                field,
-                "undrain only clears an override and does not take this field; omit it",
-            )?;
-        }
-        let now = self.now;
-        let overrides = self.exchange.overrides();
-        let overridden = name_lookup::overridden_subjects(overrides, now, order);
-        let resolved =
-            self.targets(order).map(|targets| targets.iter().flat_map(Target::subjects).collect::<Vec<_>>());
-        let subjects = match resolved {
-            Ok(mut named) if let Some(host) = &order.host => {
-                named.extend(
-                    overridden.into_iter().filter(|subject| !named.contains(subject)).collect::<Vec<_>>(),
-                );
-                return Ok(self.undrain_host(order, host, named));
+    /// Returns the drain of `subject`, if a request for its host leaves it in force.
+    pub(super) fn drain_to_keep(&self, order: &Order, subject: &Subject) -> Option<&Override> {
+        let set = self.exchange.overrides().get(self.now, subject).filter(|_| order.host.is_some())?;
+        let is_kept = match set.cause() {
+            Some(Cause::Failure) => true,
+            Some(Cause::Ejection) => false,
+            None => {
+                order.keep_others
+                    && set.value == OverrideValue::Drain
+                    && set.author != operator(&order.author)
             }
-            // Of several backends on one address, those without an override need no change.
-            Ok(named) if named.len() == 1 || overridden.is_empty() => named,
-            Err(refusal) if overridden.is_empty() => return Err(refusal),
-            _ => overridden,
         };
-        let mut results = Vec::new();
-        for subject in &subjects {
-            let name = name_lookup::describe(overrides, subject);
-            let file = self.effective.configured.value_of(self.local, subject);
-            let is_set = overrides.get(now, subject).is_some();
-            if !is_set && file.as_deref() == Some("drain") {
-                return Err(Refusal::Conflict(format!(
-                    "{name} is drained in its service's definition, not by an override; set drain = false there, and reload or apply it; a Kubernetes node drains until it has a ready pod"
-                )));
-            }
-            if let Some(id) = self.drained_member_of(subject).filter(|_| !is_set) {
-                return Err(Refusal::Conflict(format!(
-                    "{name} is drained with its member; run `phalanx undrain --member {id}`",
-                    id = named(id)
-                )));
-            }
-            let file = file.map(|file| format!(" ({file} on this member)")).unwrap_or_default();
-            let result = if is_set { "override cleared" } else { "no override was set" };
-            results.push(format!("{name}: {result}; its configuration applies{file}"));
-        }
-        Ok((clearing(order, subjects), Done { done: results.join("; "), ..Done::default() }))
+        is_kept.then_some(set)
     }
 
-    /// Returns the member whose own server `subject` is, if that member is drained.
-    fn drained_member_of(&self, subject: &Subject) -> Option<MemberId> {
-        let Subject::Backend(key, backend) = subject else { return None };
-        let service = self.effective.services.iter().find(|service| service.key() == *key)?;
-        let id = service.backends.iter().find(|one| one.key() == *backend)?.member?;
-        (self.exchange.overrides().weight_of(self.now, id, 1) == 0).then_some(id)
-    }
-
-    /// Clears the overrides of a host's backends, except those that `on_recovery = "manual"` has set.
-    fn undrain_host(
-        &self,
-        order: &Order,
-        host: &str,
-        mut subjects: Vec<Subject>,
-    ) -> (Vec<OverrideRequest>, Done) {
-        let (now, overrides, mut warnings) = (self.now, self.exchange.overrides(), Vec::new());
-        subjects.retain(|subject| {
-            let Some(set) = overrides.get(now, subject).filter(|set| set.value != OverrideValue::File) else {
-                return false;
-            };
-            let has_failed = set.cause() == Some(Cause::Failure);
-            warnings.extend(has_failed.then(|| {
-                let (name, arguments) =
-                    (overrides.describe(subject), name_lookup::arguments(overrides, subject));
-                format!("{name} has failed, and stays drained until `phalanx undrain {arguments}`")
-            }));
-            !has_failed
-        });
-        let done = format!(
-            "host {host}: {} cleared; its configured weights apply",
-            phalanx_config::counted(subjects.len(), "override", "overrides")
-        );
-        (
-            clearing(order, subjects),
-            Done { done, warnings: phalanx_config::first(warnings.into_iter()), ..Done::default() },
+    pub(super) fn warn_of_kept_drain(&self, subject: &Subject, set: &Override) -> String {
+        let overrides = self.exchange.overrides();
+        let why = match set.cause() {
+            Some(_) => "has failed".to_owned(),
+            None => format!("was drained by {}", set.author),
+        };
+        let arguments = name_lookup::arguments(overrides, subject);
+        format!(
+            "{} {why}, and stays drained until `phalanx undrain {arguments}`",
+            overrides.describe(subject)
         )
+    }
+
+    /// Returns the kept drain `set` with the deadline of `request`. It is firm, so that no member ends it during the maintenance.
+    fn renewed(&self, set: &Override, request: OverrideRequest) -> OverrideRequest {
+        let left = |at: Instant| at.saturating_duration_since(self.now);
+        OverrideRequest {
+            subject: request.subject,
+            value: OverrideValue::Drain,
+            author: set.shown_author().to_owned(),
+            lasts: set.ends.map(left),
+            deadline: set.resets.map(left).or(request.deadline),
+        }
     }
 
     /// Names a member of the view, with its address.
@@ -353,7 +311,7 @@ impl Actions<'_> {
     }
 
     /// Resolves what a request names. Only a host has several targets, one for each of its services.
-    fn targets(&self, order: &Order) -> Result<Vec<Target<'_>>, Refusal> {
+    pub(super) fn targets(&self, order: &Order) -> Result<Vec<Target<'_>>, Refusal> {
         let Some(host) = &order.host else { return Ok(vec![self.target(order)?]) };
         let has_other = order.backend.is_some() || order.service.is_some() || order.member.is_some();
         refuse_if(
@@ -503,16 +461,17 @@ impl Actions<'_> {
     }
 }
 
-/// Returns the requests that clear the overrides of `subjects`.
-fn clearing(order: &Order, subjects: Vec<Subject>) -> Vec<OverrideRequest> {
-    let request = |subject| OverrideRequest {
-        subject,
-        value: OverrideValue::File,
-        author: operator(&order.author),
-        lasts: None,
-        deadline: None,
-    };
-    subjects.into_iter().map(request).collect()
+/// Whether a backend or member with this override takes no new connections.
+const fn takes_none(value: OverrideValue) -> bool {
+    matches!(value, OverrideValue::Drain | OverrideValue::Weight(0))
+}
+
+fn refuse_keep_weight(order: &Order) -> Result<(), Refusal> {
+    refuse_if(order.keep_weight, "keep_weight", "only undrain takes this field; omit it")
+}
+
+pub(super) fn refuse_keep_others_without_host(order: &Order) -> Result<(), Refusal> {
+    refuse_if(order.keep_others && order.host.is_none(), "keep_others", "this field needs a host; omit it")
 }
 
 fn names(backends: &[BackendKey]) -> String {

@@ -31,6 +31,7 @@ use super::site_return::{SiteReturn, WAIT_LIMIT};
 use super::status_problems::{FailedBackend, Snapshot, conditions};
 use super::{ejection, leave};
 
+mod host_drains;
 mod provisional_drains;
 mod single_writer;
 mod site_displays;

@@ -26,7 +26,11 @@ impl ConnectionList {
         let rows = move || {
             let status = reader.shared.status.load_full();
             let plan = reader.forwarder.read(&FlowKey::NONE).plan;
+            let forwarder = Arc::clone(&reader.forwarder);
             RowTable {
+                has_server_fin: Box::new(move |record| {
+                    forwarder.read(&record.key).flow.is_some_and(|entry| entry.has_server_fin())
+                }),
                 settled_view: status.settled_view(),
                 services: service_directory(&status),
                 holders: Box::new(move |record| status.holders(record)),
@@ -58,7 +62,7 @@ impl ConnectionList {
                     let (absent, wanted) = (absent.iter().map(|id| id.0).collect(), selection.source);
                     let request = peer_rpc::SourcedConnections(absent, selection, wanted);
                     let reply = list.member.ask_peer(id, request, Scanner::TIMEOUT).await?;
-                    reply.map(|(sources, share)| share.with_sources(sources))
+                    reply.map(|(sources, share, closed)| share.with_sources(sources).with_closed(closed.0))
                 } else {
                     let request = peer_rpc::Connections(absent.iter().map(|id| id.0).collect(), selection);
                     list.member.ask_peer(id, request, Scanner::TIMEOUT).await?
@@ -111,13 +115,17 @@ impl ConnectionList {
     pub(in crate::daemon) fn answer_sourced_connections(
         self: &Arc<Self>,
         peer_rpc::SourcedConnections(absent, mut selection, wanted): peer_rpc::SourcedConnections,
-        reply: Responder<Option<(Vec<Option<SocketAddr>>, Share)>>,
+        reply: Responder<Option<peer_rpc::SourcedShare>>,
     ) {
         selection.source = wanted;
         let list = Arc::clone(self);
         let absent = absent.into_iter().map(MemberId).collect();
         self.member.runtime.spawn(async move {
-            reply.send(&list.scanner.share(selection, absent).await.map(|share| (share.sources(), share)));
+            let share = list.scanner.share(selection, absent).await;
+            reply.send(&share.map(|share| {
+                let closed = peer_rpc::Appended(share.closed());
+                (share.sources(), share, closed)
+            }));
         });
     }
 

@@ -133,6 +133,8 @@ impl Source {
         push(&metrics::RELOADS, &["refused"], status.counters.reloads_refused);
         push(&metrics::LOG_LINES_DROPPED, &[], logging::dropped_lines());
         push(&metrics::CONNECTION_LOG_DROPPED, &[], logging::connections::dropped_lines());
+        let suppressed = logging::connections::suppressed_lines() + forwarder.unserved_lost;
+        push(&metrics::CONNECTION_LOG_SUPPRESSED, &[], suppressed);
         if let Some(expiry) = self.reloader.credentials().and_then(|in_force| in_force.certificate_expiry()) {
             push(&metrics::ADMIN_CERTIFICATE_EXPIRY, &[], expiry);
         }

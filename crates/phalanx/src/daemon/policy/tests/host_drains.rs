@@ -1,0 +1,98 @@
+//! What a deployment's `drain --host` and `undrain --host` leave behind.
+
+use phalanx_admin::Done;
+use phalanx_control::overrides::Override;
+
+use super::*;
+
+impl Cluster {
+    fn subject(&self) -> Subject {
+        Subject::Backend(self.service().key(), backend(0))
+    }
+
+    fn set(&mut self, value: OverrideValue, author: &str) {
+        let request = OverrideRequest {
+            subject: self.subject(),
+            value,
+            author: author.to_owned(),
+            lasts: None,
+            deadline: None,
+        };
+        self.exchange.set(self.now, 2, LOCAL, vec![request]);
+    }
+
+    fn drain(&mut self, order: &Order) -> Done {
+        let (requests, done) = self.actions().prepare_drain(order, &Advertisements::default()).unwrap();
+        self.exchange.set(self.now, 2, LOCAL, requests);
+        done
+    }
+
+    fn undrain(&mut self, order: &Order) -> String {
+        let (requests, done) = self.actions().prepare_undrain(order).unwrap();
+        self.exchange.set(self.now, 2, LOCAL, requests);
+        done.done + &done.warnings.concat()
+    }
+
+    fn in_force(&self) -> Option<&Override> {
+        self.exchange.overrides().get(self.now, &self.subject())
+    }
+}
+
+fn first_host() -> Order {
+    Order { host: Some(backend(0).to_string()), author: "deploy".to_owned(), ..Order::default() }
+}
+
+#[test]
+fn failed_backend_stays_drained_through_any_drain_of_its_host() {
+    for author in [Cause::Failure.author(), Cause::Failure.provisional_author()] {
+        for order in [
+            first_host(),
+            Order { force: true, ..first_host() },
+            Order { for_ms: Some(1_000), ..first_host() },
+            Order { deadline_ms: Some(1_000), ..first_host() },
+        ] {
+            let mut cluster = Cluster::new("...", ".");
+            cluster.set(OverrideValue::Drain, author);
+            assert!(cluster.drain(&order).warnings.concat().contains("has failed, and stays drained"));
+            assert!(cluster.undrain(&first_host()).contains("has failed, and stays drained"));
+            let set = cluster.in_force().expect("a drain");
+            assert_eq!((&*set.author, set.ends), (Cause::Failure.author(), None), "{order:?}");
+            assert_eq!(set.resets.is_some(), order.deadline_ms.is_some());
+            cluster.undrain(&first_backend());
+            assert_eq!(cluster.in_force(), None);
+        }
+    }
+}
+
+#[test]
+fn drain_of_another_author_is_kept_only_on_request() {
+    for (author, keep_others, expected) in [
+        ("alice", true, Some("alice")),
+        ("alice", false, None),
+        ("deploy", true, None),
+        ("eject_for", true, None),
+    ] {
+        let mut cluster = Cluster::new("...", ".");
+        cluster.set(OverrideValue::Drain, author);
+        cluster.drain(&Order { keep_others, deadline_ms: Some(1_000), ..first_host() });
+        cluster.undrain(&Order { keep_others, ..first_host() });
+        assert_eq!(cluster.in_force().map(|set| &*set.author), expected, "{author}, {keep_others}");
+    }
+}
+
+#[test]
+fn undrain_keeps_a_weight_or_names_it() {
+    for order in [first_host(), first_backend()] {
+        for (drains, keep_weight) in [(0, true), (1, true), (2, true), (0, false), (1, false)] {
+            let mut cluster = Cluster::new("...", ".");
+            cluster.set(OverrideValue::Weight(5), "alice");
+            for _ in 0..drains {
+                cluster.drain(&order);
+            }
+            let said = cluster.undrain(&Order { keep_weight, ..order.clone() });
+            assert!(said.contains("weight 5 (set by alice)"), "{said}");
+            let left = cluster.in_force().map(|set| (set.value, &*set.author));
+            assert_eq!(left, keep_weight.then_some((OverrideValue::Weight(5), "alice")), "{said}");
+        }
+    }
+}

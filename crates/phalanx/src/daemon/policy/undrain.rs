@@ -1,0 +1,147 @@
+//! Validates an operator's undrain, and turns it into overrides.
+
+use phalanx_admin::{Done, Order, Refusal};
+use phalanx_config::counted;
+use phalanx_control::overrides::{OverrideRequest, OverrideValue, ReplacedWeight, Subject, operator};
+use phalanx_flow::MemberId;
+use phalanx_status::named;
+
+use super::actions::{Actions, Target, refuse_if, refuse_keep_others_without_host};
+use super::name_lookup;
+
+impl Actions<'_> {
+    pub(in crate::daemon) fn prepare_undrain(
+        &self,
+        order: &Order,
+    ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+        refuse_keep_others_without_host(order)?;
+        if let Some(site) = &order.site {
+            return self.prepare_site_undrain(order, site);
+        }
+        for (is_present, field) in [
+            (order.weight.is_some(), "weight"),
+            (order.deadline_ms.is_some(), "deadline_ms"),
+            (order.for_ms.is_some(), "for_ms"),
+            (order.dry_run, "dry_run"),
+        ] {
+            refuse_if(
+                is_present,
+                field,
+                "undrain only clears an override and does not take this field; omit it",
+            )?;
+        }
+        let now = self.now;
+        let overrides = self.exchange.overrides();
+        let overridden = name_lookup::overridden_subjects(overrides, now, order);
+        let resolved =
+            self.targets(order).map(|targets| targets.iter().flat_map(Target::subjects).collect::<Vec<_>>());
+        let subjects = match resolved {
+            Ok(mut named) if let Some(host) = &order.host => {
+                named.extend(
+                    overridden.into_iter().filter(|subject| !named.contains(subject)).collect::<Vec<_>>(),
+                );
+                return Ok(self.undrain_host(order, host, named));
+            }
+            // Of several backends on one address, those without an override need no change.
+            Ok(named) if named.len() == 1 || overridden.is_empty() => named,
+            Err(refusal) if overridden.is_empty() => return Err(refusal),
+            _ => overridden,
+        };
+        let mut results = Vec::new();
+        for subject in &subjects {
+            let name = name_lookup::describe(overrides, subject);
+            let file = self.effective.configured.value_of(self.local, subject);
+            let is_set = overrides.get(now, subject).is_some();
+            if !is_set && file.as_deref() == Some("drain") {
+                return Err(Refusal::Conflict(format!(
+                    "{name} is drained in its service's definition, not by an override; set drain = false there, and reload or apply it; a Kubernetes node drains until it has a ready pod"
+                )));
+            }
+            if let Some(id) = self.drained_member_of(subject).filter(|_| !is_set) {
+                return Err(Refusal::Conflict(format!(
+                    "{name} is drained with its member; run `phalanx undrain --member {id}`",
+                    id = named(id)
+                )));
+            }
+            let file = file.map(|file| format!(" ({file} on this member)")).unwrap_or_default();
+            results.push(match overrides.get(now, subject).and_then(|set| set.weight(now)) {
+                Some(weight) if order.keep_weight => {
+                    format!("{name}: no drain is in force; {} applies", describe(&weight))
+                }
+                Some(weight) => {
+                    format!(
+                        "{name}: override cleared, including {}; its configuration applies{file}",
+                        describe(&weight)
+                    )
+                }
+                None if is_set => format!("{name}: override cleared; its configuration applies{file}"),
+                None => format!("{name}: no override was set; its configuration applies{file}"),
+            });
+        }
+        let requests = subjects.into_iter().filter_map(|subject| self.clearing(order, subject)).collect();
+        Ok((requests, Done { done: results.join("; "), ..Done::default() }))
+    }
+
+    /// Returns the member whose own server `subject` is, if that member is drained.
+    fn drained_member_of(&self, subject: &Subject) -> Option<MemberId> {
+        let Subject::Backend(key, backend) = subject else { return None };
+        let service = self.effective.services.iter().find(|service| service.key() == *key)?;
+        let id = service.backends.iter().find(|one| one.key() == *backend)?.member?;
+        (self.exchange.overrides().weight_of(self.now, id, 1) == 0).then_some(id)
+    }
+
+    /// Clears the overrides of a host's backends, except the [drains that it keeps](Self::drain_to_keep).
+    fn undrain_host(
+        &self,
+        order: &Order,
+        host: &str,
+        subjects: Vec<Subject>,
+    ) -> (Vec<OverrideRequest>, Done) {
+        let overrides = self.exchange.overrides();
+        let mut requests = Vec::new();
+        let mut warnings = Vec::new();
+        let mut weights = Vec::new();
+        for subject in subjects {
+            let Some(set) = overrides.get(self.now, &subject) else { continue };
+            if let Some(kept) = self.drain_to_keep(order, &subject) {
+                warnings.push(self.warn_of_kept_drain(&subject, kept));
+                continue;
+            }
+            if let Some(weight) = set.weight(self.now) {
+                let name = overrides.describe(&subject);
+                if order.keep_weight {
+                    weights.push(format!("{name} has {}", describe(&weight)));
+                } else {
+                    warnings.push(format!(
+                        "{name}: {} is cleared too; --keep-weight would have kept it",
+                        describe(&weight)
+                    ));
+                }
+            }
+            requests.extend(self.clearing(order, subject));
+        }
+        let rest = if weights.is_empty() {
+            "its configured weights apply".to_owned()
+        } else {
+            phalanx_config::first::<String>(weights.into_iter()).join("; ")
+        };
+        let done =
+            format!("host {host}: {} cleared; {rest}", counted(requests.len(), "override", "overrides"));
+        (requests, Done { done, warnings: phalanx_config::first(warnings.into_iter()), ..Done::default() })
+    }
+
+    /// Returns the request that undrains `subject`, unless it only has a weight that it keeps.
+    fn clearing(&self, order: &Order, subject: Subject) -> Option<OverrideRequest> {
+        if let Some(set) = self.exchange.overrides().get(self.now, &subject).filter(|_| order.keep_weight)
+            && let Some(weight) = set.weight(self.now)
+        {
+            return (set.value == OverrideValue::Drain).then(|| weight.request(self.now, subject));
+        }
+        let author = operator(&order.author);
+        Some(OverrideRequest { subject, value: OverrideValue::File, author, lasts: None, deadline: None })
+    }
+}
+
+fn describe(ReplacedWeight { weight, author, .. }: &ReplacedWeight) -> String {
+    format!("weight {weight} (set by {author})")
+}

@@ -194,8 +194,8 @@ impl Departure {
         };
         let _ = write!(
             text,
-            "; counted: {continued} of its connections continued from their backup, and {hashed} depended on the hash; \
-             inferred: {broken} may have broken"
+            "; {continued} of its connections continued from their backup, {hashed} depended on the hash, and {broken} may \
+             have broken"
         );
         for id in &missing {
             let _ = write!(text, "; the counts of member {id} are missing", id = named(id));
@@ -223,8 +223,8 @@ impl Departure {
 pub fn partition_summary(member: MemberId, duration: Duration) -> Event {
     let duration_ms = duration.as_millis() as u64;
     let text = format!(
-        "member {member} is reachable again; counted: it was unreachable for {}; inferred: it has kept its flow table, so \
-         it was partitioned, paused, or restarted with pinned BPF tables",
+        "member {member} is reachable again after {}; it has kept its flow table, which suggests a partition, a stall, \
+         or a restart with pinned BPF tables",
         rough_duration(duration_ms),
         member = named(member)
     );

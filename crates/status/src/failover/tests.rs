@@ -169,8 +169,8 @@ fn outage_lasts_from_the_last_reply_until_the_last_member_has_taken_over() {
     let event = departure.summary(&[share(7500, 7100), share(7600, 7000)], vec![4], false);
     assert_eq!(
         event.text,
-        "member 3 failed, and other members took over after 0.5 s; counted: 20 of its connections continued from their \
-         backup, and 4 depended on the hash; inferred: 2 may have broken; the counts of member 4 are missing"
+        "member 3 failed, and other members took over after 0.5 s; 20 of its connections continued from their \
+         backup, 4 depended on the hash, and 2 may have broken; the counts of member 4 are missing"
     );
     assert_eq!(event.summary.map(|summary| event.at_ms - summary.began_ms), Some(7500));
 }

@@ -333,10 +333,10 @@ fn failure_summary(
     let duration_ms = time_ms.end.saturating_sub(time_ms.start);
     let had = connections.map(|count| {
         let count = counted(count as usize, "connection", "connections");
-        format!(", and had {count} at first; inferred: those have broken if the server stopped")
+        format!("; it had {count} at first, which broke if the server stopped")
     });
     let text = format!(
-        "the failure of {name} has ended; counted: it was unhealthy for {}{}",
+        "the failure of {name} has ended after {}{}",
         rough_duration(duration_ms),
         had.unwrap_or_default()
     );

@@ -534,6 +534,10 @@ export interface Order {
   force: boolean;
   /** For `/v1/drain`: change nothing, and report what would happen to the current connections. Since version 0.4. */
   dry_run?: boolean;
+  /** For `/v1/undrain`: keep a weight override, or restore the one that the drain has replaced. Since version 0.8. */
+  keep_weight?: boolean;
+  /** For `/v1/drain` and `/v1/undrain` with `host`: leave the drains of other authors in force. Since version 0.8. */
+  keep_others?: boolean;
   /** The name of the operator, which is shown with the override, after the name of the token if there is one. */
   author: string;
 }
@@ -1006,6 +1010,8 @@ export interface ConnectionStatus {
   source?: ConnectionClient;
   /** The connection's state. */
   state: ConnectionState;
+  /** True if the state is `reset` because both ends have closed, which members see only with source NAT. Since version 0.8. */
+  closed?: boolean;
   /** The time since the reporting member last saw a packet of the connection, or was notified of one. */
   idle_ms: number;
   /** The id of the owner, also while it is suspected. */

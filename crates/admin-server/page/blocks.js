@@ -31,7 +31,6 @@ export function blockButton(verb, { prefix, service }) {
  * Renders the blocks that apply to a service, or all blocks. Without any, it renders nothing.
  * @param {Snapshot} snapshot
  * @param {string | null} name
- * @returns {import('./dom.js').Tree[]}
  */
 export function blockList(snapshot, name) {
   const blocks = blocksOf(snapshot, name);
@@ -41,7 +40,7 @@ export function blockList(snapshot, name) {
     { key: `${block.prefix} ${block.service}`, class: "entry" },
     element("div", { class: "controls" },
       element("p", {}, element("strong", {}, block.prefix), " in ", block.service === null ? "all services" : linkTo(block.service)),
-      snapshot.actions.taken && blockButton("unblock", block)),
+      blockButton("unblock", block)),
     element("p", { class: "hint" }, model.overridden(block.overridden, snapshot.label)),
   ));
   return [

@@ -6,17 +6,13 @@ import * as model from "./model.js";
 import { cell, heads, memberList } from "./table.js";
 import { counted, number, roughDuration } from "./units.js";
 
-/**
- * @typedef {import('./dom.js').Tree} Tree
- * @typedef {import('./model.js').Snapshot} Snapshot
- */
+/** @typedef {import('./model.js').Snapshot} Snapshot */
 
 /**
  * Renders the clients with the most connections.
  * @param {Snapshot} snapshot
  * @param {string} service
  * @param {import('./api').TopClients} top
- * @returns {Tree[]}
  */
 export function topClients(snapshot, service, { clients, connections, approximate, coverage }) {
   if (clients.length === 0) return [...gap(snapshot, coverage), element("p", { class: "none" }, "No clients.")];
@@ -30,12 +26,12 @@ export function topClients(snapshot, service, { clients, connections, approximat
     cell("Established", established),
     cell("Half-open", half_open),
     cell("Closed", closed),
-    snapshot.actions.taken && element("td", { class: "controls" }, blockButton(blockOf(prefix) ? "unblock" : "block", blockOf(prefix) ?? { prefix, service })),
+    element("td", { class: "controls" }, blockButton(blockOf(prefix) ? "unblock" : "block", blockOf(prefix) ?? { prefix, service })),
   ));
   return [
     ...gap(snapshot, coverage),
     element("table", { class: "full", "aria-labelledby": "top-title" },
-      element("thead", {}, element("tr", {}, ...heads(["Client"], ["Established", "Half-open", "Closed"], snapshot.actions.taken))), element("tbody", {}, ...rows)),
+      element("thead", {}, element("tr", {}, ...heads(["Client"], ["Established", "Half-open", "Closed"], true))), element("tbody", {}, ...rows)),
     element("p", { class: "hint" }, `All clients have ${counted(connections, "connection")}.${approximate ? " They are so many that a count may be too low." : ""}`),
   ];
 }
@@ -45,14 +41,13 @@ export function topClients(snapshot, service, { clients, connections, approximat
  * @param {Snapshot} snapshot
  * @param {model.ServiceStatus} service
  * @param {import('./api').Connections} answer
- * @returns {Tree[]}
  */
 export function connectionList(snapshot, service, { connections, matched, coverage }) {
   if (connections.length === 0) return [...gap(snapshot, coverage), element("p", { class: "none" }, "No matching connections.")];
   const names = new Map(service.backends.map((backend) => [model.backendKey(backend), backend.name]));
-  const rows = connections.map(({ client, backend, state, idle_ms, owner, backup }) => {
+  const rows = connections.map(({ client, backend, closed, state, idle_ms, owner, backup }) => {
     const key = model.backendKey(backend);
-    const values = [names.get(key) ?? key, state, snapshot.label(owner), backup === null ? "none" : snapshot.label(backup)];
+    const values = [names.get(key) ?? key, closed ? "closed" : state, snapshot.label(owner), backup === null ? "none" : snapshot.label(backup)];
     return element("tr", {}, element("th", { scope: "row" }, model.socket(client.address, client.port)),
       ...values.map((value) => element("td", {}, value)), element("td", { class: "number" }, roughDuration(idle_ms)));
   });

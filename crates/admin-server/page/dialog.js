@@ -42,6 +42,30 @@ let target = null;
 
 const dialog = () => /** @type {HTMLDialogElement} */ (byId("dialog"));
 
+/** The local port to suggest for the SSH tunnel. The default admin port may be in use for this page. */
+const TUNNEL = 7981;
+
+/**
+ * Explains how to reach the actions.
+ * @param {import('./model.js').Snapshot} snapshot
+ */
+export function readOnlyNotice({ actions: { token, socket }, members }) {
+  if (token !== undefined) return [`The token ${token} is read-only. To make changes, reload the page and enter a read-write token.`];
+  if (socket === null) return ["This member has no admin socket for actions; see its log for the cause."];
+  const host = members.members.find((member) => member.id === members.local)?.address ?? "HOST";
+  return ["To make changes, run ", element("code", {}, `ssh -L ${TUNNEL}:${socket} root@${host}`), `, then open localhost:${TUNNEL}.`];
+}
+
+/** @param {import('./model.js').Snapshot} snapshot */
+function openReadOnly(snapshot) {
+  target = null;
+  render(byId("dialog-title"), ["This page is read-only"]);
+  byId("outcome").className = "";
+  render(byId("outcome"), [element("p", {}, ...readOnlyNotice(snapshot))]);
+  stage("done");
+  dialog().showModal();
+}
+
 /**
  * Opens the dialog for a target, unless the target no longer exists.
  * @param {import('./model.js').Snapshot} snapshot
@@ -164,6 +188,7 @@ export function start(snapshot, changed) {
     const data = event.target instanceof HTMLElement ? event.target.dataset : {};
     const verb = /** @type {actions.Verb | undefined} */ (data["verb"]);
     if (verb === undefined || now === null) return;
+    if (!now.actions.taken) return openReadOnly(now);
     if (data["revision"] !== undefined) return open(now, { verb: "rollback", revision: data["revision"] });
     if (data["prefix"] !== undefined) return open(now, { verb: data["verb"] === "block" ? "block" : "unblock", prefix: data["prefix"], service: data["service"] });
     const { member, service = "", backend = "" } = /** @type {Record<string, string | undefined>} */ (data);

@@ -6,7 +6,6 @@ import { counted, timeOfDay } from "./units.js";
 
 /**
  * @typedef {import('./api').Event} Event
- * @typedef {import('./dom.js').Tree} Tree
  * @typedef {import('./model.js').Snapshot} Snapshot
  */
 
@@ -21,7 +20,6 @@ const FOLLOWS_WITHIN_MS = 10_000;
  * @param {Snapshot} snapshot
  * @param {import('./api').Events} answer
  * @param {boolean} hasLinks whether to link to the events' services
- * @returns {Tree[]}
  */
 export function eventList(snapshot, { events, missing }, hasLinks) {
   const gap = missing.length > 0 ? [element("p", { class: "notice" }, `The events of ${memberList(snapshot, missing)} are missing.`)] : [];

@@ -70,7 +70,6 @@ async function explain(label) {
 /**
  * Renders the service options of the explain form. If a service has several ports, its value ends with the colon.
  * @param {Snapshot} snapshot
- * @returns {Tree[]}
  */
 export function serviceChoice({ services }) {
   return [...services].sort((a, b) => compareNames(a.name, b.name)).map((service) => {

@@ -119,7 +119,6 @@ function show() {
   const { members, status, label } = now;
   render(byId("identity"), [`cluster ${members.cluster}, member ${label(members.local)}, version ${status.version}, ${status.forwarder}, up ${roughDuration(status.uptime_ms)}`]);
   render(byId("updated"), asOf(cluster));
-  render(byId("read-only"), view.readOnlyNotice(now));
   byId("overview").hidden = name !== null;
   byId("service-page").hidden = name === null;
   if (name === null) showOverview(now);
@@ -149,9 +148,17 @@ function showOverview(now) {
   showFeed("service-list", services, () => serviceList(now, filter));
   showFeed("event-list", events, (value) => eventList(now, value, true));
   render(byId("blocks"), blockList(now, null));
-  showFeed("revision-list", revisions, (value) => revisionList(value.revisions, now.actions.taken, now.label));
+  showFeed("revision-list", revisions, (value) => revisionList(value.revisions, now.label));
   showFeed("rates", metrics, (value) => view.rateTable(value.before, value.now));
+  showDrops();
   explain.show(now);
+}
+
+/** Unfolds the packet rates when this member begins to drop packets. */
+function showDrops() {
+  const drops = metrics.value ? view.dropBadge(metrics.value.before, metrics.value.now) : [];
+  if (drops.length > 0 && !byId("drop-rate").hasChildNodes()) byId("packets").setAttribute("open", "");
+  render(byId("drop-rate"), drops);
 }
 
 /**

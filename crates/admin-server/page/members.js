@@ -2,12 +2,11 @@
 
 import * as model from "./model.js";
 import { sitesInUse, siteState } from "./sites.js";
-import { badge, cell, controls, hasProblem, notes, verbs } from "./table.js";
+import { badge, cell, controls, notes, verbs } from "./table.js";
 import { element } from "./dom.js";
 import { abbreviate, compareNames, roughDuration } from "./units.js";
 
 /**
- * @typedef {import('./dom.js').Tree} Tree
  * @typedef {import('./model.js').Snapshot} Snapshot
  * @typedef {import('./model.js').Tone} Tone
  * @typedef {keyof typeof ORDERS} Order
@@ -111,11 +110,10 @@ function rows({ members, status, label }) {
  * Renders the member table.
  * @param {Snapshot} snapshot
  * @param {Filter} filter
- * @returns {Tree[]}
  */
 export function memberTable(snapshot, filter) {
   const shown = rows(snapshot)
-    .filter((row) => !filter.problemsOnly || hasProblem(row.state.tone) || (row.losses ?? 0) > 0)
+    .filter((row) => !filter.problemsOnly || model.hasProblem(row.state.tone) || (row.losses ?? 0) > 0)
     .filter((row) => model.matches(filter.words, [row.id, row.name, row.address, row.site, row.version, row.state.text]))
     .sort((a, b) => ORDERS[filter.order](a, b) * (filter.reverse ? -1 : 1));
   if (shown.length === 0) return [element("p", { class: "none" }, "No members match the filter.")];
@@ -129,15 +127,14 @@ export function memberTable(snapshot, filter) {
     { scope: "col", class: kind, "aria-sort": filter.order === order && (filter.reverse ? "descending" : "ascending") },
     element("button", { type: "button", "data-order": order }, title),
   );
-  const hasActions = snapshot.actions.taken;
   const sites = sitesInUse(snapshot.members.sites);
   if (filter.order === "site" && filter.reverse) sites.reverse();
   // The first group has the members without a site, or all members if there is only one site.
   const groups = [undefined, ...sites].flatMap((site) => {
     const group = shown.filter((row) => sites.find(({ name }) => name === row.site) === site);
     const heading = site !== undefined && element("tr", { class: "site-heading" },
-      element("th", { scope: "rowgroup", colspan: hasActions ? "8" : "7" }, `Site ${site.name} `, badge(siteState(site))));
-    return group.length === 0 ? [] : [element("tbody", { key: site?.name ?? false }, heading, ...group.flatMap((row) => memberRow(row, hasActions, snapshot.label)))];
+      element("th", { scope: "rowgroup", colspan: "8" }, `Site ${site.name} `, badge(siteState(site))));
+    return group.length === 0 ? [] : [element("tbody", { key: site?.name ?? false }, heading, ...group.flatMap((row) => memberRow(row, snapshot.label)))];
   });
   return [element(
     "table",
@@ -145,24 +142,23 @@ export function memberTable(snapshot, filter) {
     element("thead", {}, element("tr", {}, head("name", "Member"), head("site", "Site"), head("state", "State"),
       element("th", { scope: "col", class: "unsorted" }, "Version"),
       head("share", "Share", "number"), head("flows", "Active", "number"), head("losses", "No backup", "number"),
-      hasActions && element("th", { scope: "col" }, element("span", { class: "visually-hidden" }, "Actions")))),
+      element("th", { scope: "col" }, element("span", { class: "visually-hidden" }, "Actions")))),
     ...groups,
   )];
 }
 
 /**
  * @param {Row} row
- * @param {boolean} hasActions whether to show action buttons
  * @param {model.Label} label
  */
-function memberRow(row, hasActions, label) {
+function memberRow(row, label) {
   const share = row.share === null ? element("td", { class: "number", "data-name": "Share" }, "-")
     : element("td", { class: "number share", "data-name": "Share", "--share": row.share.toFixed(4) }, `${(row.share * 100).toFixed(1)} %`);
   const protocol = row.answers.some((address) => address.includes(":")) ? "ARP/NDP" : "ARP";
   const { member } = row;
   const shown = element(
     "tr",
-    { key: String(row.id), class: hasProblem(row.state.tone) ? row.state.tone : false },
+    { key: String(row.id), class: model.hasProblem(row.state.tone) ? row.state.tone : false },
     element("th", { scope: "row", title: `ID ${row.id}` }, `${row.name} `, row.isLocal && element("span", { class: "local" }, "this member"),
       element("span", { class: "address" }, row.address)),
     element("td", { class: "site", "data-name": "Site" }, row.site || "-"),
@@ -172,11 +168,11 @@ function memberRow(row, hasActions, label) {
     share,
     cell("Active", row.flows),
     cell("No backup", row.losses),
-    hasActions && (member === null ? element("td", { class: "controls" })
+    (member === null ? element("td", { class: "controls" })
       : controls(`member ${row.name}`, { "data-member": String(row.id) }, [...verbs(member), ...(row.isLocal ? [/** @type {const} */ ("leave")] : [])])),
   );
   const answers = row.answers.length > 0 ? `answers ${protocol} for ${abbreviate(row.answers)}` : "";
   const remarks = [answers, ...row.peerings];
   const overrides = [row.siteDrain && `site ${row.site}: ${row.siteDrain}`, model.overridden(member?.overridden ?? null, label)];
-  return [shown, ...notes(String(row.id), hasActions ? 8 : 7, remarks.filter(Boolean).join("; "), overrides.filter(Boolean).join("; "))];
+  return [shown, ...notes(String(row.id), 8, remarks.filter(Boolean).join("; "), overrides.filter(Boolean).join("; "))];
 }

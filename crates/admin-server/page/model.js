@@ -48,6 +48,12 @@ export const WORST_FIRST = { bad: 0, warn: 1, idle: 2, good: 3 };
 /** @type {Record<Problem["severity"], Tone>} */
 export const TONES = { critical: "bad", warning: "warn" };
 
+/** @param {Tone} tone */
+export const hasProblem = (tone) => tone === "bad" || tone === "warn";
+
+/** The title and the `Rates` field of the columns for bytes from and to clients. */
+export const BYTE_RATES = /** @type {const} */ ([["Bytes/s in", "bytes_per_second"], ["Bytes/s out", "reply_bytes_per_second"]]);
+
 /**
  * Combines the responses.
  * @param {Pick<Snapshot, "members" | "status" | "actions">} cluster
@@ -241,6 +247,21 @@ export function memberState(member, members) {
 export function backendState(backend) {
   const state = healthState(backend);
   return backend.spare ? { ...state, text: `${backend.member === undefined ? "spare" : "standby"}, ${state.text}` } : state;
+}
+
+/**
+ * Returns a service's backends, the troubled ones first. One that passes its checks can still have a problem.
+ * @param {ServiceStatus} service
+ * @param {Problem[]} problems those of the service, the worst first
+ */
+export function backendRows(service, problems) {
+  const named = new Map([...problems].reverse().map((problem) => [problem.subject.backend, problem]));
+  const rows = service.backends.map((backend) => {
+    const [state, problem] = [backendState(backend), named.get(backendKey(backend))];
+    if (problem === undefined || hasProblem(state.tone)) return { backend, state, remark: downReason(backend) };
+    return { backend, state: { tone: TONES[problem.severity], text: `${state.text}, with a problem` }, remark: problem.code };
+  });
+  return rows.sort((a, b) => Number(hasProblem(b.state.tone)) - Number(hasProblem(a.state.tone)));
 }
 
 /**

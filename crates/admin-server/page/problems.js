@@ -7,7 +7,6 @@ import { counted, roughDuration, timeOfDay } from "./units.js";
 
 /**
  * @typedef {import('./api').ClusterProblem} Problem
- * @typedef {import('./dom.js').Tree} Tree
  * @typedef {import('./model.js').Snapshot} Snapshot
  */
 
@@ -42,7 +41,6 @@ function count(problems, suffix) {
 /**
  * Renders all problems.
  * @param {Snapshot} snapshot
- * @returns {Tree[]}
  */
 export function clusterProblems(snapshot) {
   return [element("h2", {}, badge(verdict(snapshot))), ...unasked(snapshot), ...groups(snapshot, snapshot.problems, true)];
@@ -52,7 +50,6 @@ export function clusterProblems(snapshot) {
  * Renders a service's problems, and refers to the others, which may affect it too.
  * @param {Snapshot} snapshot
  * @param {model.ServiceStatus} service
- * @returns {Tree[]}
  */
 export function serviceProblems(snapshot, service) {
   const own = model.problemFinder(snapshot.problems)(service);

@@ -1,14 +1,11 @@
 // Renders a service's settings and backends, on its own page.
 
 import * as model from "./model.js";
-import { actionButton, badge, cell, controls, hasProblem, heads, notes, rateCell, verbs } from "./table.js";
+import { actionButton, badge, cell, controls, heads, notes, rateCell, verbs } from "./table.js";
 import { element } from "./dom.js";
-import { counted, number, short } from "./units.js";
+import { counted, number } from "./units.js";
 
-/**
- * @typedef {import('./dom.js').Tree} Tree
- * @typedef {import('./model.js').Snapshot} Snapshot
- */
+/** @typedef {import('./model.js').Snapshot} Snapshot */
 
 /** Backends beyond this many are collapsed. Those with problems come first. */
 const BACKENDS_SHOWN = 25;
@@ -20,7 +17,6 @@ const SOURCES = { file: "this member's configuration file", api: "the cluster's 
  * Renders a service's settings, its takeover, and how its VIP is advertised.
  * @param {Snapshot} snapshot
  * @param {model.ServiceStatus} service
- * @returns {Tree[]}
  */
 export function serviceFacts(snapshot, service) {
   const vip = snapshot.status.vips.find((vip) => vip.address === service.address);
@@ -33,19 +29,14 @@ export function serviceFacts(snapshot, service) {
  * Renders a service's backends.
  * @param {Snapshot} snapshot
  * @param {model.ServiceStatus} service
- * @returns {Tree[]}
  */
 export function backendList(snapshot, service) {
-  const named = new Map(model.problemFinder(snapshot.problems)(service).reverse().map((problem) => [problem.subject.backend, problem]));
-  const rows = service.backends
-    .map((backend) => row(backend, named.get(model.backendKey(backend))))
-    .sort((a, b) => Number(hasProblem(b.state.tone)) - Number(hasProblem(a.state.tone)));
+  const rows = model.backendRows(service, model.problemFinder(snapshot.problems)(service));
   const folded = rows.slice(BACKENDS_SHOWN);
-  const troubled = folded.filter(({ state }) => hasProblem(state.tone)).length;
-  const mayAdd = snapshot.actions.taken && service.source === "api" && service.active_members === undefined;
-  const replies = service.usage?.rates.reply_bytes_per_second;
+  const troubled = folded.filter(({ state }) => model.hasProblem(state.tone)).length;
+  const mayAdd = service.source === "api" && service.active_members === undefined;
   const imbalance = model.imbalance(service);
-  const mayRebalance = snapshot.actions.taken && imbalance !== null && service.affinity_timeout_ms === undefined;
+  const mayRebalance = imbalance !== null && service.affinity_timeout_ms === undefined;
   return [
     element("div", { class: "heading" }, element("h3", {}, "Backends"), badge(model.usableBackends(service)), imbalance !== null && badge(imbalance),
       (mayAdd || mayRebalance) && element("span", { class: "controls" },
@@ -54,39 +45,27 @@ export function backendList(snapshot, service) {
     rows.length > 0 && backendTable(snapshot, service, rows.slice(0, BACKENDS_SHOWN), service.usage),
     folded.length > 0 && element("details", {}, element("summary", {}, `${number(folded.length)} more${troubled > 0 ? `, ${number(troubled)} with problems` : ""}`),
       backendTable(snapshot, service, folded, undefined)),
-    replies !== undefined && element("p", {}, `The table counts the traffic from clients. Bytes per second to clients: ${short(replies).join(" ").trim()}`),
     rows.length > 0 && service.protocol === "tcp" && element("p", { class: "hint" },
-      "Completed, Retried and Abandoned count the last minute's handshakes. Retried ones are clients that got no answer. Abandoned ones ended after one SYN, as refused connections and scans do."),
+      "Completed, Retried and Abandoned count the last minute's handshakes. Retried ones are clients that got no answer. Abandoned ones ended after one SYN, as refused connections and scans do. Bytes out are counted only in total."),
   ].flatMap((tree) => tree || []);
-}
-
-/**
- * Combines a backend's state with its worst problem, which it can have although it passes its checks.
- * @param {model.BackendStatus} backend
- * @param {model.Problem | undefined} problem
- */
-function row(backend, problem) {
-  const state = model.backendState(backend);
-  if (problem === undefined || hasProblem(state.tone)) return { backend, state, remark: model.downReason(backend) };
-  return { backend, state: { tone: model.TONES[problem.severity], text: `${state.text}, with a problem` }, remark: problem.code };
 }
 
 /** The title and the `Handshakes` field of each outcome's column. */
 const OUTCOMES = /** @type {const} */ ([["Completed", "completed"], ["Retried", "retried"], ["Abandoned", "abandoned"]]);
 
 /** The title and the `Rates` field of each rate's column. */
-const RATES = /** @type {const} */ ([["New/s", "connections_per_second"], ["Packets/s", "packets_per_second"], ["Bytes/s", "bytes_per_second"]]);
+const RATES = /** @type {const} */ ([["New/s", "connections_per_second"], ["Packets/s", "packets_per_second"], ...model.BYTE_RATES]);
 
 /**
  * @param {Snapshot} snapshot
  * @param {model.ServiceStatus} service
- * @param {ReturnType<typeof row>[]} rows
+ * @param {ReturnType<typeof model.backendRows>} rows
  * @param {model.Usage | undefined} totals the figures of the last row, if it has one
  */
-function backendTable({ actions, label }, service, rows, totals) {
+function backendTable({ label }, service, rows, totals) {
   const outcomes = service.protocol === "tcp" ? OUTCOMES : [];
   const figures = ["Check", "Weight", "Active", "Half-open", ...[...outcomes, ...RATES].map(([title]) => title)];
-  const head = heads(["Backend", "State"], figures, actions.taken);
+  const head = heads(["Backend", "State"], figures, true);
   /** @param {model.Usage | undefined} usage */
   const usageCells = (usage) => [
     cell("Active", usage?.active),
@@ -103,19 +82,19 @@ function backendTable({ actions, label }, service, rows, totals) {
       return [
         element(
           "tr",
-          { key, class: hasProblem(state.tone) && state.tone },
+          { key, class: model.hasProblem(state.tone) && state.tone },
           element("th", { scope: "row" }, backend.name ?? key, backend.name !== undefined && element("span", { class: "address" }, key)),
           element("td", { class: "state-cell" }, badge(state)),
           element("td", { class: "number", "data-name": "Check" }, checkTime(backend.check_ms)),
           cell("Weight", backend.weight),
           ...usageCells(backend.usage),
-          actions.taken && controls(`${backend.name ?? key} of ${service.name}`, { "data-service": service.name, "data-backend": key }, backendVerbs(service, backend)),
+          controls(`${backend.name ?? key} of ${service.name}`, { "data-service": service.name, "data-backend": key }, backendVerbs(service, backend)),
         ),
         ...notes(key, head.length, remark || balanceRemark(backend), model.overridden(backend.overridden, label, service.source)),
       ];
     })),
     totals !== undefined && element("tfoot", {}, element("tr", {}, element("th", { scope: "row" }, "Total"), element("td", { colspan: "3" }),
-      ...usageCells(totals), actions.taken && element("td", {}))),
+      ...usageCells(totals), element("td", {}))),
   );
 }
 

@@ -61,7 +61,6 @@ export function linkSummary(sites) {
 /**
  * Renders the matrix of links, or nothing with one site.
  * @param {import('./model.js').Snapshot} snapshot
- * @returns {import('./dom.js').Tree[]}
  */
 export function linkTable({ members }) {
   const sites = sitesInUse(members.sites);

@@ -5,7 +5,6 @@ import { serviceLink } from "./route.js";
 import { abbreviate, number, short } from "./units.js";
 
 /**
- * @typedef {import('./dom.js').Tree} Tree
  * @typedef {import('./model.js').Tone} Tone
  * @typedef {import('./actions.js').Verb} Verb
  * @typedef {import('./actions.js').Block["verb"]} BlockVerb
@@ -17,9 +16,6 @@ import { abbreviate, number, short } from "./units.js";
  * @param {number[]} ids
  */
 export const memberList = ({ label }, ids) => `${ids.length === 1 ? "member" : "members"} ${abbreviate(ids.map(label))}`;
-
-/** @param {Tone} tone */
-export const hasProblem = (tone) => tone === "bad" || tone === "warn";
 
 /** @param {{ tone: Tone, text: string }} state */
 export const badge = ({ tone, text }) => element("span", { class: `state ${tone}` }, text);
@@ -67,7 +63,6 @@ export function rateCell(name, value) {
  * @param {number} columns
  * @param {string} remark
  * @param {string} override
- * @returns {Tree[]}
  */
 export function notes(key, columns, remark, override) {
   if (remark === "" && override === "") return [];

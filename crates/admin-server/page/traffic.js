@@ -23,7 +23,6 @@ const [WIDTH, HEIGHT] = [300, 40];
 /**
  * Renders one tile for the connections, and one for each rate.
  * @param {Snapshot} snapshot
- * @returns {Tree[]}
  */
 export function trafficTiles({ status: { usage, history } }) {
   if (usage === null) return [element("p", { class: "none" }, "Counting the cluster's connections.")];
@@ -52,7 +51,6 @@ function tile(title, value, ...details) {
 /**
  * Renders a graph whose vertical axis runs from zero to the peak, and its caption.
  * @param {number[]} values oldest first
- * @returns {Tree[]}
  */
 function graph(values) {
   if (values.length < 2) return [element("div", { class: "graph" }), element("p", { class: "hint" }, "no history yet")];

@@ -2,12 +2,11 @@
 
 import * as model from "./model.js";
 import { linkSummary, sitesInUse } from "./sites.js";
-import { memberList } from "./table.js";
+import { badge, memberList } from "./table.js";
 import { element } from "./dom.js";
-import { abbreviate, timeOfDay, counted, number } from "./units.js";
+import { abbreviate, timeOfDay, counted, number, short } from "./units.js";
 
 /**
- * @typedef {import('./dom.js').Tree} Tree
  * @typedef {import('./model.js').Snapshot} Snapshot
  * @typedef {import('./model.js').Tone} Tone
  */
@@ -15,7 +14,6 @@ import { abbreviate, timeOfDay, counted, number } from "./units.js";
 /**
  * Renders the summary tiles.
  * @param {Snapshot} snapshot
- * @returns {Tree[]}
  */
 export function summary({ members, label, status: { health, takeovers = [] } }) {
   const suspects = members.members.filter((member) => member.liveness !== "alive");
@@ -69,7 +67,6 @@ function tile(title, value, detail, tone) {
 /**
  * Renders what the operator should know although it is no problem: incomplete figures, and a pending restart.
  * @param {Snapshot} snapshot
- * @returns {Tree[]}
  */
 export function remarks(snapshot) {
   const { coverage, last_reload } = snapshot.status;
@@ -84,27 +81,9 @@ export function remarks(snapshot) {
 }
 
 /**
- * Renders the notice on a read-only listener, which explains how to reach the actions.
- * @param {Snapshot} snapshot
- * @returns {Tree[]}
- */
-export function readOnlyNotice({ actions, members }) {
-  if (actions.taken) return [];
-  if (actions.token !== undefined) return [`The token ${actions.token} is read-only. To make changes, reload the page and enter a read-write token.`];
-  if (actions.socket === null) return ["Read-only. This member has no admin socket for actions; see its log for the cause."];
-  const host = members.members.find((member) => member.id === members.local)?.address ?? "HOST";
-  const tunnel = element("code", {}, `ssh -L ${TUNNEL}:${actions.socket} root@${host}`);
-  return ["Read-only. To make changes, run ", tunnel, `, then open localhost:${TUNNEL}.`];
-}
-
-/** The local port to suggest for the SSH tunnel. The default admin port may be in use for this page. */
-const TUNNEL = 7981;
-
-/**
  * Renders the pending membership change and the transfers in progress.
  * @param {Snapshot} snapshot
  * @param {model.Metrics | null} metrics
- * @returns {Tree[]}
  */
 export function inProgress(snapshot, metrics) {
   const { members } = snapshot;
@@ -126,7 +105,6 @@ export function inProgress(snapshot, metrics) {
  */
 const VERDICTS = {
   passed: "matches no service, passed to the kernel",
-  dropped: "dropped",
   echo: "ping or probe, answered by this member",
   new: "new connection",
   hit: "known connection",
@@ -142,14 +120,25 @@ const VERDICTS = {
 };
 
 /**
+ * Renders the rate of dropped packets, or nothing if it is zero.
  * @param {model.Metrics | null} before
  * @param {model.Metrics} now
- * @returns {Tree[]}
+ */
+export function dropBadge(before, now) {
+  const dropped = model.rates(before, now, "phalanx_drops_total").reduce((sum, { rate }) => sum + (rate ?? 0), 0);
+  return dropped > 0 ? [badge({ tone: "warn", text: `${short(dropped).join("")} dropped` })] : [];
+}
+
+/**
+ * Renders the drops, and then the other packets.
+ * @param {model.Metrics | null} before
+ * @param {model.Metrics} now
  */
 export function rateTable(before, now) {
-  const packets = model.rates(before, now, "phalanx_packets_total").map((rate) => ({ ...rate, description: VERDICTS[rate.label] ?? "" }));
+  const packets = model.rates(before, now, "phalanx_packets_total").filter(({ label }) => label !== "dropped")
+    .map((rate) => ({ ...rate, description: VERDICTS[rate.label] ?? "" }));
   const drops = model.rates(before, now, "phalanx_drops_total").map((rate) => ({ ...rate, description: "dropped" }));
-  const seen = [...packets, ...drops].filter((rate) => rate.total > 0);
+  const seen = [...drops, ...packets].filter((rate) => rate.total > 0);
   if (seen.length === 0) return [element("p", { class: "none" }, "No packets received yet.")];
   return [element(
     "table",
@@ -158,7 +147,7 @@ export function rateTable(before, now) {
       "tr",
       {},
       element("th", { scope: "row" }, element("code", {}, label), " ", element("span", { class: "hint" }, description)),
-      element("td", { class: "number" }, rate === null ? "..." : rate > 0 && rate < 10 ? rate.toFixed(1) : number(Math.round(rate))),
+      element("td", { class: "number" }, rate === null ? "..." : short(rate).join("")),
     ))),
   )];
 }

@@ -66,11 +66,11 @@ export async function run({ browser, screenshot, phalanx }) {
   await browser.until("#token-error", /does not accept the token/);
   await screenshot("token-light", DESKTOP, "light");
   await signIn(browser, READER);
-  await browser.until("#read-only", /The token wall is read-only/);
   await browser.until("#summary", /This member \(lb-a\) ready/);
   phalanx("service", "add", "shop", "192.0.2.2:443", "--method", "ipip", "--backend", "10.0.1.101");
   await browser.until("#service-list", /shop tcp .* web tcp/);
-  assert.equal(await browser.value("document.querySelectorAll('[data-verb]').length"), 0, "a read-only token must have no action buttons");
+  await browser.click("#member-table [data-verb=drain]");
+  await browser.until("#dialog", /^This page is read-only The token wall is read-only\..* Close$/);
 
   await signIn(browser, WRITER, "#/services/shop");
   await browser.until("#backends", /Add backend/);

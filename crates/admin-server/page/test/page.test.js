@@ -5,6 +5,7 @@ import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { blockList } from "../blocks.js";
 import { connectionList, topClients } from "../clients.js";
+import { readOnlyNotice } from "../dialog.js";
 import { eventList } from "../events.js";
 import { serviceChoice } from "../explain.js";
 import { revisionList } from "../history.js";
@@ -282,10 +283,9 @@ test("a top client can be blocked in its service or in all, and a block is clear
   const top = { clients: blocks.map(({ prefix }) => ({ prefix, established: 1, half_open: 0, closed: 0 })), connections: 2, approximate: false, coverage: COVERAGE };
   /** @param {Tree[]} trees */
   const buttons = (trees) => all(trees, "button").map(({ attributes }) => `${attributes["data-verb"]} ${attributes["data-service"]}`);
-  const [now, readOnly] = [snapshot({ status: { blocks }, actions: { taken: true } }), snapshot({ status: { blocks } })];
+  const now = snapshot({ status: { blocks } });
   assert.deepEqual(buttons(topClients(now, "web", top)), ["unblock undefined", "block web"]);
   assert.deepEqual(buttons(blockList(now, null)), ["unblock undefined", "unblock dns"]);
-  assert.deepEqual(buttons([...topClients(readOnly, "web", top), ...blockList(readOnly, null)]), []);
   assert.match(text(blockList(now, "web")), /^Blocked clients \(1\) 198\.51\.100\.0\/32 in all services Unblock block, set by alice .* expires in 2 h$/);
 
   const choice = { address: "", weight: "", deadline: "", lasts: "600000", author: "bob" };
@@ -334,7 +334,7 @@ test("a rate needs two recent readings of the same daemon", () => {
   assert.equal(hit(null, at(100, 0)), null);
   assert.equal(hit(at(100, 1000), at(7, 3000)), null, "the daemon restarted");
   assert.equal(hit(at(100, 1000), at(200, 600_000)), null, "the earlier reading is too old");
-  assert.match(text(view.rateTable(at(100, 1000), at(5100, 3000))), /^hit known connection 2,500$/);
+  assert.match(text(view.rateTable(at(100, 1000), at(5100, 3000))), /^hit known connection 2\.5k$/);
 });
 
 /** @type {model.Override} */
@@ -351,18 +351,32 @@ test("an override is shown with its author, its expiry and the configured value"
   assert.equal(all(pages(snapshot()), "note").length, 0);
 });
 
-test("a read-only listener shows tunnel instructions instead of action buttons", () => {
-  /** @param {Snapshot} snapshot */
-  const verbs = (snapshot) => all([...memberTable(snapshot, ALL), ...pages(snapshot)], "button").flatMap(({ attributes }) => attributes["data-verb"] ?? []);
-  const readOnly = snapshot();
-  assert.deepEqual(verbs(readOnly), []);
-  assert.match(text(view.readOnlyNotice(readOnly)), /Read-only\. .* ssh -L 7981:\/run\/phalanx\/admin\.sock root@10\.0\.1\.1 , then open/);
-  assert.match(text(view.readOnlyNotice(snapshot({ actions: { socket: null } }))), /no admin socket/);
+test("members and backends have the buttons that apply, and a read-only listener explains the tunnel", () => {
   const members = { members: [member(1), member(2, { overridden: OVERRIDE, weight: 0 })] };
-  const services = [service("web", [backend("10.0.2.1", { drain: true })])];
-  const hasActions = snapshot({ members, services, actions: { taken: true, socket: null } });
-  assert.deepEqual(verbs(hasActions), ["drain", "weight", "leave", "undrain", "weight", "weight"]);
-  assert.deepEqual(view.readOnlyNotice(hasActions), []);
+  const now = snapshot({ members, services: [service("web", [backend("10.0.2.1", { drain: true })])] });
+  const verbs = all([...memberTable(now, ALL), ...pages(now)], "button").flatMap(({ attributes }) => attributes["data-verb"] ?? []);
+  assert.deepEqual(verbs, ["drain", "weight", "leave", "undrain", "weight", "weight"]);
+  assert.match(text(readOnlyNotice(now)), /run ssh -L 7981:\/run\/phalanx\/admin\.sock root@10\.0\.1\.1 , then open/);
+  assert.match(text(readOnlyNotice(snapshot({ actions: { socket: null } }))), /no admin socket/);
+});
+
+test("a service's row has its backends' states, the troubled ones first, and its bytes in both directions", () => {
+  const backends = [backend("10.0.2.1", { name: "web1" }), backend("10.0.2.2", { drain: true }), backend("10.0.2.3", { health: "unhealthy" }), backend("10.0.2.4")];
+  const rates = { ...IDLE, bytes_per_second: 1200, reply_bytes_per_second: 3_400_000 };
+  const services = [service("web", backends, { usage: usage(20, 0, rates) })];
+  const list = serviceList(snapshot({ services, problems: [problem("backend_handshakes_fail", { service: "web", backend: "10.0.2.4" }, "critical")] }), ALL);
+  assert.deepEqual(all(list, "li").map(textOf),
+    ["10.0.2.3 down, 5 active", "10.0.2.4 healthy, with a problem, 5 active", "web1 healthy, 5 active", "10.0.2.2 drained, 5 active"]);
+  assert.match(text(list), /Bytes\/s in Bytes\/s out .* 1\.2 k 3\.4 M$/);
+  const many = Array.from({ length: 60 }, (_, at) => backend(`10.0.2.${at}`));
+  assert.match(text(serviceList(snapshot({ services: [service("web", many)] }), ALL)), /10\.0\.2\.11 healthy, 5 active and 48 more/);
+});
+
+test("drops are listed once, by their reason, and stand out only while they rise", () => {
+  /** @param {number} total @param {number} at */
+  const read = (total, at) => ({ at, text: `phalanx_packets_total{verdict="dropped"} ${total}\nphalanx_drops_total{reason="no_backend"} ${total}` });
+  assert.equal(text(view.rateTable(read(10, 0), read(50, 2000))), "no_backend dropped 20");
+  assert.deepEqual([50, 10].map((total) => text(view.dropBadge(read(10, 0), read(total, 2000)))), ["20 dropped", ""]);
 });
 
 test("the dialog describes the action, and the request has the form's values", () => {
@@ -386,18 +400,16 @@ test("the dialog describes the action, and the request has the form's values", (
 test("only applied services can gain and lose backends, and each service shows its source", () => {
   const backends = [backend("10.0.2.1"), backend("10.0.2.2", { removed: true, drain: true, weight: 0 })];
   const services = [service("web", backends), service("shop", backends, { source: "api" }), service("new", [], { source: "api" })];
-  /** @param {boolean} taken */
-  const cards = (taken) => pages(snapshot({ services, actions: { taken } }));
+  const cards = pages(snapshot({ services }));
   /** @param {Tree} card */
   const verbs = (card) => all([card], "button").map(({ attributes }) => attributes["data-verb"]);
-  assert.deepEqual(cards(true).map(verbs), [["drain", "weight"], ["add", "drain", "weight", "remove"], ["add"]]);
-  assert.deepEqual(cards(false).map(verbs), [[], [], []]);
-  assert.match(text(cards(false)), /configuration file .* catalog Backends 1 of 1 usable .* 10\.0\.2\.2 removed, draining .* catalog Backends 0 of 0 usable$/);
+  assert.deepEqual(cards.map(verbs), [["drain", "weight"], ["add", "drain", "weight", "remove"], ["add"]]);
+  assert.match(text(cards), /configuration file .* catalog Backends 1 of 1 usable .* 10\.0\.2\.2 removed, draining .* catalog Backends 0 of 0 usable Add backend$/);
   assert.match(text(serviceList(snapshot({ services: [] }), ALL)), /^No services yet/);
 });
 
 test("a read-only token is named", () => {
-  assert.match(text(view.readOnlyNotice(snapshot({ actions: { socket: null, token: "grafana" } }))), /^The token grafana is read-only/);
+  assert.match(text(readOnlyNotice(snapshot({ actions: { socket: null, token: "grafana" } }))), /^The token grafana is read-only/);
 });
 
 /**
@@ -490,7 +502,8 @@ test("replies are shown only if they pass the members", () => {
   const rates = { ...IDLE, reply_bytes_per_second: 2e7 };
   for (const [counted, isShown] of /** @type {const} */ ([[usage(1, 0, rates), true], [usage(1), false]])) {
     const state = snapshot({ status: { usage: counted }, services: [service("web", [backend("10.0.2.1")], { usage: counted })] });
-    for (const trees of [trafficTiles(state), pages(state)]) assert.equal(/to clients:? 20 M/.test(text(trees)), isShown);
+    assert.equal(/to clients 20 M/.test(text(trafficTiles(state))), isShown);
+    assert.equal(/Total .* 20 M$/.test(text(all(pages(state), "tfoot"))), isShown);
   }
 });
 
@@ -501,10 +514,10 @@ test("backends show their names, check times, connections, handshakes, and rates
   const counted = backend("10.0.2.1", { name: "web-1", check_ms: 1.26, usage: busy });
   const list = pages(snapshot({ services: [service("web", [counted, uncounted], { usage: busy })] }));
   assert.deepEqual(all(list, "tr").map(textOf), [
-    "Backend State Check Weight Active Half-open Completed Retried Abandoned New/s Packets/s Bytes/s",
-    "web-1 10.0.2.1 healthy 1.3 ms 100 7 3 1,200 4 5 0 84 k 1.2 M",
-    "10.0.2.2 healthy - 100 - - - - - - - -",
-    "Total 7 3 1,200 4 5 0 84 k 1.2 M",
+    "Backend State Check Weight Active Half-open Completed Retried Abandoned New/s Packets/s Bytes/s in Bytes/s out Actions",
+    "web-1 10.0.2.1 healthy 1.3 ms 100 7 3 1,200 4 5 0 84 k 1.2 M - Drain Weight",
+    "10.0.2.2 healthy - 100 - - - - - - - - - Drain Weight",
+    "Total 7 3 1,200 4 5 0 84 k 1.2 M -",
   ]);
   assert(!/Retried/.test(text(pages(snapshot({ services: [service("dns", [counted], { protocol: "udp" })] })))), "UDP has no handshakes");
   const read = [0, 0.25, 7, 12.4, 999.4, 999.6, 9_949, 9_950, 123_456, 999_500, 5e9].map((value) => short(value).join(""));
@@ -578,9 +591,9 @@ test("a previous load balancer is safe to retire only when all its services are"
 test("an older revision can be restored, after a preview that changes nothing", async () => {
   const revision = { at_ms: 0, author: "alice", member: 1, overwritten: false, changes: edited("removed").changes };
   const revisions = [{ ...revision, id: "new" }, { ...revision, id: "old", overwritten: true }];
-  const [newest = "", older = ""] = revisionList(revisions, true, String).map(textOf);
+  const [newest = "", older = ""] = revisionList(revisions, String).map(textOf);
   assert.match(older, /alice on member 1 overwritten Restore Service a\/b: backend 2001:db8::9 removed\./);
-  assert.equal((newest + revisionList(revisions, false, String).map(textOf).join()).includes("Restore"), false);
+  assert.equal(newest.includes("Restore"), false);
 
   const call = actions.request({ verb: "rollback", revision: "old", previewed: '"c1"' }, { address: "", weight: "", deadline: "", lasts: "", author: "bob" }, false);
   /** @type {string[]} */

@@ -93,10 +93,10 @@ export async function run({ browser, screenshot }) {
 
   setPort(1, "isolated", "off");
   await browser.until("#summary", /all links up/);
-  await browser.until("#services .backends .good", /^1 of 1 usable$/);
+  await browser.until("#services .state-cell .good", /^1 of 1 usable$/);
   setPort(3, "state", "0");
   await browser.until("#member-table", /Site paris unreachable, 0 of 1 alive lb3 .* paris lost/);
   await browser.until("#problems", /^(?!.*member_down).*no member of site paris/);
-  await browser.until("#services .backends .warn", /^0 of 1 usable, 1 unknown$/);
+  await browser.until("#services .state-cell .warn", /^0 of 1 usable, 1 unknown$/);
   assert.equal(await browser.value("document.querySelectorAll('#services .good').length"), 0);
 }

@@ -15,18 +15,20 @@ export const LAB_ARGUMENTS = ["--members", "3", "--backends", "3", "--connection
 export async function run(site) {
   const { browser, phalanx } = site;
   await browser.open("http://127.0.0.1:7980/");
-  await browser.until("#read-only", /Read-only\. .*ssh -L 7981:\S+member1\.sock root@10\.0\.1\.11, then open localhost:7981/);
   // A service's page scans the flow tables only once a minute, so the clients must have connected.
   await browser.until("main", /Active connections\s*[1-9]\d\d/);
   await browser.click("#service-list a");
   await browser.until("#top-clients", /All clients have/);
-  assert.equal(await browser.value("document.querySelectorAll('[data-verb]').length"), 0, "a read-only page must have no action buttons");
+  assert(!(await browser.text("body")).includes("ssh -L"), "the hint waits for an action");
+  await browser.click("#backends [data-verb=drain]");
+  await browser.until("#dialog", /^This page is read-only .*ssh -L 7981:\S+member1\.sock root@10\.0\.1\.11, then open localhost:7981\. Close$/);
+  await site.screenshot("read-only-phone", PHONE, "light");
+  await browser.setScreen(DESKTOP, "light");
 
   await browser.open("http://localhost:7981/");
   await browser.until("#summary", /3 of 3 alive/);
   await navigateByKeyboard(browser);
   await browser.until("#backends tbody tr:first-child", /^10\.0\.1\.101 .*not checked - 100 [1-9]/);
-  assert.equal(await browser.text("#read-only"), "");
   const [first = "", second = "", third = ""] = [1, 2, 3].map((number) => `10.0.1.10${number}`);
   await drainByKeyboard(site, first);
   assert.match(phalanx("services"), /10\.0\.1\.101: drain, set by <b>alice<\/b> on member 1/);

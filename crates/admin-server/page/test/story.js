@@ -30,6 +30,8 @@ export async function run({ browser, screenshot, phalanx }) {
 async function checkEvents(browser, screenshot, phalanx) {
   await browser.until("#summary", /3 of 3 alive/);
   await browser.until("#member-table tbody tr:first-child", /^1 ?this member/);
+  await checkFirstScreen(browser, screenshot);
+  await browser.click("#packets summary");
   await browser.until("#rates", /hit known connection [1-9]/);
   await browser.until("#traffic", /^Active connections [1-9].* Packets per second [1-9].* last [0-9]+ s, peak [1-9]/);
   await browser.until("#member-table tbody tr:last-child", / [0-9]+\.[0-9]+\.[0-9]+\S* up [0-9]+ s /);
@@ -62,6 +64,20 @@ async function checkEvents(browser, screenshot, phalanx) {
   await screenshot("silent", DESKTOP, "light");
   await browser.until("#silent", /^$/);
   await hide(browser);
+}
+
+/**
+ * Checks that a healthy cluster's first screen has every backend, and that the packet rates are folded away.
+ * @param {Browser} browser
+ * @param {Site["screenshot"]} screenshot
+ */
+async function checkFirstScreen(browser, screenshot) {
+  await browser.until("#service-list", /(healthy, [0-9]+ active .*){3}/);
+  await screenshot("healthy-phone", PHONE, "light");
+  await screenshot("healthy-light", DESKTOP, "light");
+  const bottom = await browser.value("document.querySelector('#service-list li:last-child').getBoundingClientRect().bottom");
+  assert(bottom < DESKTOP.height / 3, `the backends end at ${bottom} px`);
+  assert.equal(await browser.value("document.getElementById('packets').open"), false);
 }
 
 /**

@@ -214,7 +214,8 @@ fn failed_handshake_gets_one_line_for_all_its_retransmissions() {
                 matches!(logged[..], [one] if one.end == expected && one.backend.is_some()),
                 "{logged:?}"
             );
-            assert!((14_000..=15_100).contains(&logged[0].duration_ms), "{logged:?}");
+            // The daemon learns of the first retransmission with source NAT, and otherwise of the second.
+            assert!((12_000..=15_100).contains(&logged[0].duration_ms), "{logged:?}");
         }
     }
 }

@@ -29,6 +29,7 @@ pub mod site_return;
 pub mod sources;
 pub mod status_problems;
 pub mod superseded_views;
+mod undrain;
 
 #[cfg(test)]
 mod tests;

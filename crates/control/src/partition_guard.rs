@@ -11,6 +11,7 @@
 //!                                ▲                                          │
 //!                                └───── no packet for TRAFFIC_TIMEOUT ──────┘
 //! ```
+//! The host's own programs and servers send packets without a network, so the links must receive packets for that time too.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -94,9 +95,9 @@ impl LostMembers {
 /// Tracks whether packets arrive, for the transitions in the module's diagram.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Traffic {
-    packets: u64,
-    last: Option<Instant>,
-    since: Option<Instant>,
+    forwarded: Arrivals,
+    /// `None` while the links' counters are unknown.
+    of_links: Option<Arrivals>,
     /// The time of the last sample, and its count without pings and echoes.
     sampled: Option<(Instant, u64)>,
     last_client_packet: Option<Instant>,
@@ -110,11 +111,12 @@ impl Traffic {
 
     /// Restarts the measurement, because traffic from before a loss proves nothing.
     pub(crate) fn begin(&mut self) {
-        self.since = None;
+        self.forwarded.since = None;
+        self.of_links = None;
     }
 
     /// Samples the counters. Returns whether to treat the lost members as suspected.
-    pub(crate) fn sample(&mut self, now: Instant, counters: &Counters) -> bool {
+    pub(crate) fn sample(&mut self, now: Instant, counters: &Counters, link_packets: Option<u64>) -> bool {
         let packets = counters.outcomes.iter().sum::<u64>() - counters.outcome(Outcome::Passed);
         let of_clients = packets - counters.outcome(Outcome::Echo);
         if let Some((at, before)) = self.sampled.replace((now, of_clients))
@@ -122,6 +124,31 @@ impl Traffic {
         {
             self.last_client_packet = Some(at);
         }
+        self.forwarded.sample(now, packets);
+        self.of_links = link_packets.map(|packets| {
+            let mut arrivals = self.of_links.unwrap_or(Arrivals { packets, ..Arrivals::default() });
+            arrivals.sample(now, packets);
+            arrivals
+        });
+        !self.is_steady(now) || self.of_links.is_some_and(|arrivals| !arrivals.is_steady(now))
+    }
+
+    /// Whether packets have arrived for [`GUARD_TIME`].
+    pub(crate) fn is_steady(&self, now: Instant) -> bool {
+        self.forwarded.is_steady(now)
+    }
+}
+
+/// Since when a count of packets has been rising.
+#[derive(Clone, Copy, Debug, Default)]
+struct Arrivals {
+    packets: u64,
+    last: Option<Instant>,
+    since: Option<Instant>,
+}
+
+impl Arrivals {
+    fn sample(&mut self, now: Instant, packets: u64) {
         if packets != self.packets {
             self.packets = packets;
             self.last = Some(now);
@@ -129,11 +156,29 @@ impl Traffic {
         } else if self.last.is_none_or(|last| now.duration_since(last) >= TRAFFIC_TIMEOUT) {
             self.since = None;
         }
-        !self.is_steady(now)
     }
 
-    /// Whether packets have arrived for [`GUARD_TIME`].
-    pub(crate) fn is_steady(&self, now: Instant) -> bool {
+    fn is_steady(&self, now: Instant) -> bool {
         self.since.is_some_and(|since| now.duration_since(since) >= GUARD_TIME)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn packets_of_the_own_host_do_not_end_the_guard() {
+        // The packets per second from the links, and whether the lost members stay suspected.
+        for (of_links, expected) in [(None, false), (Some(1), false), (Some(0), true)] {
+            let (mut traffic, mut counters) = (Traffic::default(), Counters::default());
+            let mut is_suspected = true;
+            for second in 0..5 {
+                counters.outcomes[Outcome::NatReply as usize] += 1;
+                let now = crate::test_epoch() + Duration::from_secs(second);
+                is_suspected = traffic.sample(now, &counters, of_links.map(|rate| 100 + rate * second));
+            }
+            assert_eq!(is_suspected, expected, "{of_links:?}");
+        }
     }
 }

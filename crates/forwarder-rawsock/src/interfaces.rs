@@ -81,6 +81,11 @@ impl Interfaces {
         self.all.iter().flat_map(|interface| &interface.sockets).cloned().collect()
     }
 
+    /// The packets that the interfaces have received from their links.
+    pub(crate) fn received_packets(&self) -> Option<u64> {
+        phalanx_netlink::received_packets(|name| self.all.iter().any(|interface| interface.name == name))
+    }
+
     /// Installs the drop filter on tc ingress of every interface that exists.
     pub(crate) fn install_drop_filters(
         &self,

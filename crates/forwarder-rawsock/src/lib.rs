@@ -292,6 +292,10 @@ impl Forwarder for RawsockForwarder {
         }
     }
 
+    fn link_packets(&self) -> Option<u64> {
+        lock(&self.reception).interfaces.received_packets()
+    }
+
     fn follow_interfaces(&self) -> Vec<InterfaceFault> {
         let mut reception = lock(&self.reception);
         let Reception { ingress, selection, interfaces } = &mut *reception;

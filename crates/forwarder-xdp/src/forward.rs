@@ -141,6 +141,11 @@ impl Forwarder for XdpForwarder {
         lock(&self.egresses).hooks.iter().map(|(name, hook)| (name.clone(), hook.kind())).collect()
     }
 
+    fn link_packets(&self) -> Option<u64> {
+        let hooks = self.hooks();
+        phalanx_netlink::received_packets(|name| hooks.iter().any(|(own, _)| own == name))
+    }
+
     fn slow_interfaces(&self) -> Vec<SlowInterface> {
         let egresses = lock(&self.egresses).clone();
         let next_hops = self.engine.next_hops();

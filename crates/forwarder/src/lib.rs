@@ -141,6 +141,12 @@ pub trait Forwarder: FlowTable {
         Vec::new()
     }
 
+    /// The packets that the receiving interfaces have got from their links, if that is known. The host's own programs and
+    /// servers send the forwarder packets too, which are not among these.
+    fn link_packets(&self) -> Option<u64> {
+        None
+    }
+
     /// The interfaces that forward packets more slowly than they could.
     fn slow_interfaces(&self) -> Vec<SlowInterface> {
         Vec::new()

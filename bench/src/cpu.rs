@@ -37,6 +37,15 @@ pub fn of_process(pid: u32) -> Result<Duration> {
         .with_context(|| format!("cannot read the CPU time of process {pid}"))
 }
 
+/// The number of times that the living threads of a process have slept.
+pub(super) fn wake_ups(pid: u32) -> u64 {
+    let of_thread = |task: PathBuf| -> Option<u64> {
+        let status = fs::read_to_string(task.join("status")).ok()?;
+        status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?.trim().parse().ok()
+    };
+    threads(pid, "").into_iter().filter_map(of_thread).sum()
+}
+
 /// The `/proc` directories of those threads of a process whose names start with `prefix`.
 pub(super) fn threads(pid: u32, prefix: &str) -> Vec<PathBuf> {
     tasks_named(Path::new(&format!("/proc/{pid}/task")), prefix)

@@ -18,6 +18,7 @@ mod http;
 mod layout;
 pub mod memory;
 mod overload;
+pub mod pair;
 mod references;
 mod snmp;
 mod sockets;

@@ -9,6 +9,7 @@ mod capacity;
 mod cost;
 mod listing;
 mod overload;
+mod rates;
 mod requests;
 mod rest;
 mod shared_hosts;
@@ -27,7 +28,7 @@ use phalanx_forwarder::ForwarderKind;
 
 use crate::traffic::Traffic;
 
-/// Measures clusters of real members in network namespaces. Needs root and nft, and for http, streams and requests also nginx, wrk, HAProxy and PostgreSQL.
+/// Measures clusters of real members in network namespaces. Needs root and nft, and for http, streams, requests and rates also nginx, wrk, HAProxy and PostgreSQL.
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask bench cluster --")]
 struct Options {
@@ -50,7 +51,7 @@ struct Options {
     /// The number of rounds. Capacity and overload have none.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=50))]
     rounds: u16,
-    /// The length of a turn, in seconds [default: 5; 2 for streams; 20 for requests; 10 for capacity, overload and rest].
+    /// The length of a turn, in seconds [default: 5; 2 for streams; 20 for requests; 15 for rates; 10 for capacity, overload and rest].
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=180))]
     seconds: Option<u16>,
     /// Connections per second, instead of the workload's own rate. For capacity, the first rate to try.
@@ -115,6 +116,8 @@ enum Workload {
     Streams,
     /// HTTP requests of 32 clients through two members, each on a new connection, also beside HAProxy.
     Requests,
+    /// The CPU time of the README's two daemons at 0, 100 and 1,000 short connections per second, beside HAProxy.
+    Rates,
     /// The highest connection rate at which two members keep the number of unprotected flows bounded.
     Capacity,
     /// The recovery of three starved members from a burst of connections.
@@ -182,9 +185,9 @@ fn run(options: &Options) -> Result<()> {
     let candidates = candidates(options)?;
     let by_forwarder = || candidates.chunk_by(|one, other| one.forwarder == other.forwarder);
     for &workload in &options.workloads {
-        use Workload::{Capacity, Http, Listing, Overload, Requests, Rest, Streams};
+        use Workload::{Capacity, Http, Listing, Overload, Rates, Requests, Rest, Streams};
         let has_one_site =
-            matches!(workload, Http | Capacity | Overload | Listing | Requests | Rest | Streams);
+            matches!(workload, Http | Capacity | Overload | Listing | Rates | Requests | Rest | Streams);
         ensure!(
             options.sites.is_none() || !has_one_site,
             "--sites does not apply to the workload {workload:?}"
@@ -212,6 +215,7 @@ fn run(options: &Options) -> Result<()> {
                 }
             }
             Workload::Requests => by_forwarder().try_for_each(|group| requests::run(options, group))?,
+            Workload::Rates => by_forwarder().try_for_each(|group| rates::run(options, group))?,
             Workload::Rest => rest::run(options, &candidates)?,
         }
     }

@@ -155,7 +155,8 @@ impl<T: Table> Flows<T> {
         }
     }
 
-    fn writes(&self) -> Option<u64> {
+    /// The number of writes by the program and the daemon, or `None` before the program is attached.
+    pub(crate) fn writes(&self) -> Option<u64> {
         Some(self.writes.of(self.index)? + self.ours.load(Ordering::Acquire))
     }
 

@@ -249,6 +249,11 @@ impl Maps {
         [self.flows4.len(written::GROWTH4), self.flows6.len(written::GROWTH6)]
     }
 
+    /// Returns the number of writes to the flow tables, without the flow cache.
+    pub(crate) fn flow_writes(&self) -> u64 {
+        [self.flows4.writes(), self.flows6.writes(), self.half_open.writes()].into_iter().flatten().sum()
+    }
+
     /// Sets the [`Self::flow_counts`] by a walk. Adopted tables need that, once this load's program is attached.
     pub(crate) fn count_adopted_flows(&self) {
         let count = |table: &dyn AnyFlows| {

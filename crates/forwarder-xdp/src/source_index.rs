@@ -16,11 +16,28 @@ const BATCH_PAUSE_MS: u64 = 1_000;
 /// The pause after a scan. The sources of ended connections are free in the meantime.
 const SCAN_PAUSE_MS: u64 = 5_000;
 
+/// A scan visits every bucket, which takes milliseconds however few entries there are. Unused entries only take room, so
+/// the pause lasts up to this long while the index is certain to be less than 1/[`SPARSE`] full.
+const SPARSE_PAUSE_MS: u64 = 60_000;
+const SPARSE: u64 = 64;
+
 /// The position of the scan.
 #[derive(Debug, Default)]
 pub(crate) struct SourceScan {
     cursor: Option<u32>,
     next_ms: u64,
+    /// The time from which a sparse index is scanned too.
+    latest_ms: u64,
+    /// The flow tables' count of writes when the last scan began, and the entries that it has left.
+    writes: u64,
+    left: u64,
+}
+
+impl SourceScan {
+    /// Whether to begin a scan of an index with this capacity. Each new entry comes with a write to a flow table.
+    const fn is_worthwhile(&self, now_ms: u64, writes: u64, capacity: u64) -> bool {
+        now_ms >= self.latest_ms || self.left + writes.saturating_sub(self.writes) >= capacity / SPARSE
+    }
 }
 
 impl SourceIndex for XdpForwarder {
@@ -62,11 +79,20 @@ impl XdpForwarder {
         if now_ms < scan.next_ms || !plan.has_sources() || !self.installed.load(Ordering::Relaxed) {
             return;
         }
+        if scan.cursor.is_none() {
+            let writes = self.maps.flow_writes();
+            if !scan.is_worthwhile(now_ms, writes, self.limits.flows as u64) {
+                scan.next_ms = now_ms + SCAN_PAUSE_MS;
+                return;
+            }
+            *scan = SourceScan { latest_ms: now_ms + SPARSE_PAUSE_MS, writes, ..SourceScan::default() };
+        }
         let mut changes = Vec::new();
         let next = self.maps.source_index.batch(scan.cursor, &mut |source, key| {
             changes.push(Change::of_source(change::PRUNE_SOURCE, source, key));
         });
         let removed = self.maps.apply.make(&changes).into_iter().filter(|made| *made).count();
+        scan.left += (changes.len() - removed) as u64;
         scan.cursor = next.ok().flatten();
         scan.next_ms = match scan.cursor {
             None => now_ms + SCAN_PAUSE_MS,
@@ -74,5 +100,31 @@ impl XdpForwarder {
             Some(_) if removed > changes.len() / 4 => now_ms,
             Some(_) => now_ms + BATCH_PAUSE_MS,
         };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sparse_index_is_scanned_rarely() {
+        // The time, the entries that the last scan left, the writes since it began, and whether a scan begins.
+        for (now_ms, left, writes, expected) in [
+            (5_000, 0, 0, false),
+            (5_000, 500, 499, false),
+            (5_000, 500, 500, true),
+            (5_000, 1_000, 0, true),
+            (5_000, 0, 1_000, true),
+            (60_000, 0, 0, true),
+        ] {
+            let scan = SourceScan { latest_ms: 60_000, writes: 7_000, left, ..SourceScan::default() };
+            assert_eq!(
+                scan.is_worthwhile(now_ms, 7_000 + writes, 64_000),
+                expected,
+                "{now_ms} {left} {writes}"
+            );
+        }
+        assert!(SourceScan::default().is_worthwhile(0, 0, 64_000), "an adopted index may be full");
     }
 }

@@ -189,7 +189,7 @@ fn assert_one_member_holds_all_addresses(ids: &[u32], rules: &str) {
     until("the members share the addresses", is_shared);
     let nft = |rules: &str| {
         for id in ids {
-            nft(&site.host(*id).netns, &rules);
+            nft(&site.host(*id).netns, rules);
         }
     };
     nft(rules);

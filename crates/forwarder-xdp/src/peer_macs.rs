@@ -41,7 +41,8 @@ impl PeerMacs {
         remote_vips: &[IpAddr],
         only_add: bool,
     ) -> io::Result<()> {
-        if let Some(map) = &self.remote_vips {
+        // If the last local backend has just gone, the MAC addresses that stay still need their exceptions.
+        if let Some(map) = self.remote_vips.as_ref().filter(|_| !only_add || !macs.is_empty()) {
             let halves = |vip: &IpAddr| {
                 let (address, _) = octets(*vip);
                 std::array::from_fn(|half| u64::from_ne_bytes(address.as_chunks().0[half]))

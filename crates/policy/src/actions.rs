@@ -137,7 +137,9 @@ impl Actions<'_> {
                 };
                 done.warnings.push(self.warn_of_kept_drain(&request.subject, set));
                 // A dry run forecasts for the subjects of the requests.
-                let is_unchanged = !set.is_provisional() && (deadline.is_none() || set.resets.is_some());
+                let is_unchanged = !set.is_provisional()
+                    && set.ends.is_none()
+                    && (deadline.is_none() || set.resets.is_some());
                 if order.dry_run || !is_unchanged {
                     requests.push(self.renewed(set, request));
                 }
@@ -298,14 +300,15 @@ impl Actions<'_> {
         )
     }
 
-    /// Returns the kept drain `set` with the deadline of `request`. It is firm, so that no member ends it during the maintenance.
+    /// Returns the kept drain `set` with the deadline of `request`. It is firm and lasting, so that it does not end during the
+    /// maintenance.
     fn renewed(&self, set: &Override, request: OverrideRequest) -> OverrideRequest {
         let left = |at: Instant| at.saturating_duration_since(self.now);
         OverrideRequest {
             subject: request.subject,
             value: OverrideValue::Drain,
             author: set.shown_author().to_owned(),
-            lasts: set.ends.map(left),
+            lasts: None,
             deadline: set.resets.map(left).or(request.deadline),
         }
     }
@@ -390,8 +393,13 @@ impl Actions<'_> {
         let mut drained = service.clone();
         drained.backends.retain(|backend| !backends.contains(&backend.key()));
         (self.health.usable(&drained).fallback.spares && !self.health.uses_spares(service.key())).then(|| {
+            let writes = if service.has_manual_recovery() {
+                "; on_recovery does not cover this drain, so an undrain returns the backend without their writes"
+            } else {
+                ""
+            };
             format!(
-                "service {} has no other usable regular backend, so its new connections go to its spares",
+                "service {} has no other usable regular backend, so its new connections go to its spares{writes}",
                 service.name
             )
         })

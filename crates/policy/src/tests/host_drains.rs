@@ -81,6 +81,14 @@ fn drain_of_another_author_is_kept_only_on_request() {
 }
 
 #[test]
+fn kept_drain_does_not_expire_during_the_deployment() {
+    let mut cluster = Cluster::new("...", ".");
+    cluster.drain(&Order { for_ms: Some(4_000), author: "alice".to_owned(), ..first_backend() });
+    cluster.drain(&Order { keep_others: true, ..first_host() });
+    assert_eq!(cluster.in_force().map(|set| (&*set.author, set.ends)), Some(("alice", None)));
+}
+
+#[test]
 fn undrain_keeps_a_weight_or_names_it() {
     for order in [first_host(), first_backend()] {
         for (drains, keep_weight) in [(0, true), (1, true), (2, true), (0, false), (1, false)] {

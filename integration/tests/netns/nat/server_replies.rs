@@ -56,19 +56,19 @@ fn service(family: Family, (port, backends): (u16, &[u16])) -> String {
     backends.iter().fold(head, |text, port| text + &backend(port))
 }
 
-/// Waits until the records of these clients are reset, with the backend at this port of the near host.
-fn until_reset(site: &NatSite, family: Family, port: u16, clients: &[SocketAddr]) {
+/// Waits until the records of these clients are listed in this state, with the backend at this port of the near host.
+fn until_listed(site: &NatSite, family: Family, port: u16, clients: &[SocketAddr], state: &str) {
     let backend = SocketAddr::new(family.near(), port).to_string();
-    until(&format!("the records of {clients:?} are reset"), || {
+    until(&format!("the records of {clients:?} are {state}"), || {
         let listed = site.run_ok(1, &["connections", "--backend", &backend]);
-        let is_reset = |line: &str, client: &SocketAddr| {
-            line.contains(&format!("{client} ")) && line.contains(" reset ")
+        let has_state = |line: &str, client: &SocketAddr| {
+            line.contains(&format!("{client} ")) && line.contains(&format!(" {state} "))
         };
-        clients.iter().all(|client| listed.lines().any(|line| is_reset(line, client)))
+        clients.iter().all(|client| listed.lines().any(|line| has_state(line, client)))
     });
 }
 
-/// The connections then close, which must reset their records.
+/// The connections then close, which must end their records.
 fn tries_other_backends(site: &NatSite, family: Family) {
     let connect = |_| {
         let (connection, _) = Connection::connect(&site.network.client, (family.vip(), RESTARTING.0).into());
@@ -76,7 +76,7 @@ fn tries_other_backends(site: &NatSite, family: Family) {
         connection.client()
     };
     let clients: Vec<SocketAddr> = (0..12).map(connect).collect();
-    until_reset(site, family, 8080, &clients);
+    until_listed(site, family, 8080, &clients, "closed");
 
     let stopped = (family.vip(), STOPPED.0).into();
     let refused = site.network.client.enter(|| TcpStream::connect_timeout(&stopped, SOON)).unwrap();
@@ -92,7 +92,7 @@ fn sends_its_copy_of_the_syn(site: &NatSite, family: Family) {
         let syn = BareSegment { key, sequence: 7, acknowledgment: 0, flags: tcp_flags::SYN };
         sender.send(&bare_packet(&syn)).unwrap();
     }
-    until_reset(site, family, 8080, &clients);
+    until_listed(site, family, 8080, &clients, "reset");
 }
 
 fn asks_a_server_that_has_sent_a_reset(site: &NatSite, family: Family) {
@@ -106,5 +106,5 @@ fn asks_a_server_that_has_sent_a_reset(site: &NatSite, family: Family) {
     server.peek(&mut [0]).unwrap();
     // A socket with unread data closes with a RST.
     drop(server);
-    until_reset(site, family, 9003, &[address]);
+    until_listed(site, family, 9003, &[address], "reset");
 }

@@ -66,6 +66,7 @@ use ended_flows::EndedFlows;
 use flow_eviction::Evictions;
 use flow_table_preallocation::Preallocation;
 use flush_pacing::FlushPacer;
+pub use flush_pacing::Sleep;
 use graceful_leave::Leave;
 use handover::HandoverTimers;
 use interval_timer::Interval;
@@ -210,7 +211,7 @@ pub enum Event {
 ///
 /// - **Inputs**: call [`handle_view`](Self::handle_view), [`handle_connected`](Self::handle_connected),
 ///   [`handle_disconnected`](Self::handle_disconnected) and [`handle_data`](Self::handle_data) as events occur. Call
-///   [`handle_timeout`](Self::handle_timeout) after every [`poll_interval`](Self::poll_interval), because it polls the forwarder's
+///   [`handle_timeout`](Self::handle_timeout) after every [`sleep`](Self::sleep), because it polls the forwarder's
 ///   events. `now` must be monotonic.
 /// - **Outputs**: after every input, call [`poll_message`](Self::poll_message) and then
 ///   [`poll_event`](Self::poll_event) until each returns `None`.

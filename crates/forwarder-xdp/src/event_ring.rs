@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use aya::maps::{MapData, RingBuf};
 use phalanx_flow::FlowEventKind;
+use phalanx_forwarder::WakeOn;
 
 use crate::abi::{EVENT_ECHO, RawEvent};
 
@@ -48,6 +49,12 @@ impl Events {
             }
         }
         None
+    }
+
+    /// Whether one of these flow events waits. Adds the tokens of any echo replies to `echoes`.
+    pub(crate) fn has(&mut self, wanted: WakeOn, echoes: &mut Vec<u64>) -> bool {
+        self.find_echoes(echoes);
+        self.waiting.iter().filter_map(|event| kind_of(event.kind)).any(|kind| wanted.includes(kind))
     }
 
     /// Collects the echo replies in the ring buffer, and buffers the flow events between them.

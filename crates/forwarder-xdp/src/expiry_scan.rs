@@ -29,9 +29,16 @@ const BUCKETS_PER_ENTRY: u64 = 500;
 /// Flow tables with a smaller total capacity are cheap to walk.
 const SMALL: usize = 1 << 16;
 
+/// The scans advance by one batch in this time, or by one for each poll if the daemon polls more often.
+const BATCH_EVERY_MS: u64 = 40;
+const MAX_BATCHES_PER_POLL: u64 = 4;
+
 /// The scans of the tables in [`Maps::tables`](crate::maps::Maps::tables).
 #[derive(Debug, Default)]
-pub(crate) struct Scan([TableScan; 4]);
+pub(crate) struct Scan {
+    tables: [TableScan; 4],
+    polled_ms: u64,
+}
 
 #[derive(Debug, Default)]
 struct TableScan {
@@ -84,11 +91,19 @@ impl Found {
 }
 
 impl XdpForwarder {
-    /// Scans one batch of a flow table whose scan is due.
+    /// Advances the scans that are due.
     pub(crate) fn find_expired(&self, events: &mut Vec<FlowEvent>) {
         let mut scans = lock(&self.scan);
         let now_ms = now_ms();
-        let due = scans.0.iter_mut().zip(self.maps.tables()).filter(|(scan, _)| scan.next_ms <= now_ms);
+        let since_ms = now_ms.saturating_sub(std::mem::replace(&mut scans.polled_ms, now_ms));
+        for _ in 0..(since_ms / BATCH_EVERY_MS).clamp(1, MAX_BATCHES_PER_POLL) {
+            self.scan_batch(&mut scans, now_ms, events);
+        }
+    }
+
+    /// Scans one batch of a flow table whose scan is due.
+    fn scan_batch(&self, scans: &mut Scan, now_ms: u64, events: &mut Vec<FlowEvent>) {
+        let due = scans.tables.iter_mut().zip(self.maps.tables()).filter(|(scan, _)| scan.next_ms <= now_ms);
         let Some((scan, (kind, table))) = due.min_by_key(|(scan, _)| scan.next_ms) else { return };
         let plan = self.engine.plan();
         let (found, mut expired, mut ended_young) = (&mut scan.found, Vec::new(), Vec::new());
@@ -150,7 +165,7 @@ impl XdpForwarder {
     /// this is the result of the last scan.
     pub(crate) fn count(&self, wanted: Kind) -> Count {
         let mut count = Count::default();
-        for (scan, (kind, table)) in lock(&self.scan).0.iter().zip(self.maps.tables()) {
+        for (scan, (kind, table)) in lock(&self.scan).tables.iter().zip(self.maps.tables()) {
             if kind == wanted && self.is_small() {
                 let _ = table.each(&mut |_, entry| count.add(entry));
             } else if kind == wanted {
@@ -162,7 +177,7 @@ impl XdpForwarder {
 
     /// Returns the number of dormant flows that the last scans found.
     pub(crate) fn dormant(&self) -> u64 {
-        lock(&self.scan).0.iter().map(|scan| scan.count.dormant).sum()
+        lock(&self.scan).tables.iter().map(|scan| scan.count.dormant).sum()
     }
 
     const fn is_small(&self) -> bool {

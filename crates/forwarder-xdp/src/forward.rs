@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
+use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
 use phalanx_flow::encap::BareSegment;
@@ -10,7 +11,7 @@ use phalanx_flow::{BackendId, FlowEvent, FlowKey, MemberId, MemberSlot, Record, 
 use phalanx_forwarder::engine::FlowSnapshot;
 use phalanx_forwarder::{
     Bypass, Counters, Draft, Drop as Reason, Forwarder, ForwarderKind, InstallError, InterfaceFault,
-    NextHops, Plan, SendError, SlowInterface, Totals, rewrite,
+    NextHops, Plan, SendError, SlowInterface, Totals, WakeOn, rewrite,
 };
 
 use crate::abi;
@@ -247,6 +248,10 @@ impl Forwarder for XdpForwarder {
         }
         self.engine.count_choices(&events[before..]);
         events.len() - before >= limit
+    }
+
+    fn poll_ready(&self, on: WakeOn, waker: &Waker) -> Poll<()> {
+        self.maps.wake_ups.poll(on, waker, || lock(&self.events).has(on, &mut lock(&self.echoes)))
     }
 
     fn send_echo(&self, to: MemberSlot, token: u64) -> Result<(), SendError> {

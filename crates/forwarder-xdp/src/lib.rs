@@ -66,6 +66,7 @@ mod tc_filter;
 mod traffic_stats;
 mod tuple_filter;
 pub mod tuple_filter_layout;
+mod wake_ups;
 mod writer;
 
 use std::io;
@@ -319,6 +320,8 @@ impl XdpForwarder {
             maps::ring(ebpf, name).map_err(|error| StartError::system("open the punt ring buffers", error))
         };
         let rings = [punts("PUNTS")?, punts("LARGE_PUNTS")?];
+        // The object of an earlier release has none.
+        let wake_ups = maps::ring(ebpf, "WAKE_UPS").ok();
         let (address, port) = (config.data_address, engine.plan().plan.handoff.port);
         let hand_offs = tunnel_socket(address, port).map_err(|source| StartError::DataAddress {
             address,
@@ -351,6 +354,7 @@ impl XdpForwarder {
         let worker = punted_packets::Worker {
             bypass: Arc::clone(&bypass),
             rings,
+            wake_ups,
             hand_offs,
             reinjector: new_reinjector()?,
             maps: Arc::clone(&maps),

@@ -21,6 +21,7 @@ use crate::half_open_table::HalfOpen;
 use crate::map_syscalls::{Map, Plain, data};
 use crate::traffic_stats::TrafficStats;
 use crate::tuple_filter::TupleFilter;
+use crate::wake_ups::WakeUps;
 
 /// The maps in [`PINNED_MAPS`] that can be recreated without discarding the others.
 pub(crate) const CACHE: &str = "CACHE";
@@ -119,6 +120,7 @@ pub(crate) struct Maps {
     pub(crate) syn_meter: Map<u32, SynMeter<u64>>,
     pub(crate) cpu_syns: Map<u32, CpuSyns>,
     pub(crate) writes: Arc<Writes>,
+    pub(crate) wake_ups: WakeUps,
     pub(crate) stats: Mutex<TrafficStats>,
     /// The program that changes flows for the daemon.
     pub(crate) apply: Arc<Apply>,
@@ -181,6 +183,7 @@ impl Maps {
             syn_meter: Map::new(map("SYN_METER")?)?,
             cpu_syns: Map::new(map("CPU_SYNS")?)?,
             writes,
+            wake_ups: WakeUps::open(ebpf)?,
             stats: Mutex::new(stats),
             apply,
             microflow_bits,

@@ -49,6 +49,8 @@ const WAITING_MS: u64 = 1_000;
 pub(crate) struct Worker {
     /// `PUNTS` and `LARGE_PUNTS`.
     pub(crate) rings: [RingBuf<MapData>; 2],
+    /// The ring of [`crate::wake_ups`], which this thread passes on.
+    pub(crate) wake_ups: Option<RingBuf<MapData>>,
     /// Receives the hand-offs that the kernel reassembled from fragments.
     pub(crate) hand_offs: UdpSocket,
     pub(crate) bypass: Arc<Mutex<BypassWatch>>,
@@ -64,8 +66,19 @@ pub(crate) struct Worker {
 
 impl Worker {
     pub(crate) fn run(self) {
-        let Self { mut rings, hand_offs, bypass, reinjector, maps, engine, names, links, sender, stop } =
-            self;
+        let Self {
+            mut rings,
+            mut wake_ups,
+            hand_offs,
+            bypass,
+            reinjector,
+            maps,
+            engine,
+            names,
+            links,
+            sender,
+            stop,
+        } = self;
         let mut handler = PuntHandler {
             bypass,
             reinjector,
@@ -81,12 +94,16 @@ impl Worker {
         let mut datagram = vec![0; usize::from(u16::MAX)];
         loop {
             let idle = handler.packets.is_empty() && handler.fragments.waiting().next().is_none();
-            let sources = [rings[0].as_fd(), rings[1].as_fd(), hand_offs.as_fd(), stop.as_fd()];
+            let woken = wake_ups.as_ref().map_or(stop.as_fd(), |ring| ring.as_fd());
+            let sources = [rings[0].as_fd(), rings[1].as_fd(), woken, hand_offs.as_fd(), stop.as_fd()];
             let mut ready = sources.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
             let _ = poll(&mut ready, (!idle).then_some(&BUSY_WAIT));
             let [.., stopped] = ready;
             if !stopped.revents().is_empty() {
                 return;
+            }
+            while wake_ups.as_mut().is_some_and(|ring| ring.next().is_some()) {
+                handler.maps.wake_ups.wake();
             }
             for ring in &mut rings {
                 for _ in 0..BATCH {

@@ -19,6 +19,7 @@ pub mod rewrite;
 mod service_key;
 mod service_lookup;
 pub mod traffic;
+mod wake_up;
 
 // The unit tests compile the testkit's fixtures themselves. The testkit crate links another copy of this crate, whose
 // types would not match.
@@ -33,6 +34,7 @@ mod conformance {
 }
 
 use std::net::IpAddr;
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use phalanx_flow::encap::BareSegment;
@@ -53,6 +55,7 @@ pub use plan::{
 pub use service_key::ServiceKey;
 pub use service_lookup::ServiceLookup;
 pub use traffic::{Route, Totals, Traffic, TwoWayTraffic};
+pub use wake_up::{Sleeper, WakeOn};
 
 /// After a longer pause, other members may have taken over. The member then marks its records as stale and discards
 /// queued packets, because a queued SYN or first datagram would start its flow a second time, with a later timestamp.
@@ -186,6 +189,10 @@ pub trait Forwarder: FlowTable {
     /// An entry whose idle timeout or linger time has passed is reported as [`phalanx_flow::FlowEventKind::Expired`].
     /// The event repeats until the daemon removes or refreshes the entry.
     fn poll_events(&self, events: &mut Vec<FlowEvent>, limit: usize) -> bool;
+
+    /// Is ready if one of these events is pending. Otherwise the next one wakes `waker`, once. Only the latest call
+    /// counts. Expired entries are found by [`poll_events`](Self::poll_events), and wake nobody.
+    fn poll_ready(&self, on: WakeOn, waker: &Waker) -> Poll<()>;
 
     /// Sends an echo request through the hand-off tunnel. The other member's packet path replies with the same token.
     fn send_echo(&self, to: MemberSlot, token: u64) -> Result<(), SendError>;

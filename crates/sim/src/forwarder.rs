@@ -450,6 +450,10 @@ impl Forwarder for SimForwarder {
         Ok(())
     }
 
+    fn poll_ready(&self, on: phalanx_forwarder::WakeOn, waker: &std::task::Waker) -> std::task::Poll<()> {
+        self.engine.poll_ready(on, waker)
+    }
+
     fn poll_echoes(&self, _: &mut Vec<u64>) {}
 
     fn send_probe(&self, _: &BackendId, _: &[u8]) -> Result<(), SendError> {

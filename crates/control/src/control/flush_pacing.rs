@@ -11,21 +11,32 @@
 use std::time::{Duration, Instant};
 
 use phalanx_flow::{FlowEvent, FlowEventKind};
+use phalanx_forwarder::WakeOn;
 
 use super::Control;
 
 /// The poll interval while there is urgent work. It is also the least time that a flow stays unprotected.
 pub(super) const URGENT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The poll interval after [`BUSY_FOR`] without flow activity. It delays only the first flow after the pause.
-pub(super) const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
-const BUSY_FOR: Duration = Duration::from_millis(200);
+/// The poll intervals without flow activity, normally and after a change of members or backends. They delay only timers,
+/// because the forwarder's next event ends the sleep.
+pub(super) const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(125);
+const CHANGING_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The longest poll interval with source NAT, where a refused SYN waits for the daemon.
-pub(super) const RETRY_WITHIN: Duration = Duration::from_millis(20);
+/// For this long after an urgent event, further ones are likely.
+const BUSY_FOR: Duration = Duration::from_millis(200);
 
 /// The longest that a distant site extends the flush interval to, which is the default interval within one site.
 const MAX_SITE_DELAY: Duration = Duration::from_millis(50);
+
+/// When [`Control::handle_timeout`] must run next, unless another input arrives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Sleep {
+    /// The longest time after its last call.
+    pub interval: Duration,
+    /// The forwarder's events that end the sleep earlier.
+    pub wake_on: Option<WakeOn>,
+}
 
 /// Opens once per flush interval, and closes when the frames have been sent.
 #[derive(Debug, Default)]
@@ -61,7 +72,7 @@ impl FlushPacer {
     /// Opens at once if the event is urgent, unless the backups are at a distant site.
     pub(super) fn note_event(&mut self, now: Instant, event: &FlowEvent) {
         match event.kind {
-            // The daemon retries a SYN only when it polls, and further retries are likely.
+            // Further retries are likely, and polling for them costs less than a wake-up for each.
             FlowEventKind::Refused | FlowEventKind::Occupied => self.urgent_until = Some(now + BUSY_FOR),
             // For a cache fill, `urgent` has another meaning.
             FlowEventKind::CacheFill => {}
@@ -107,19 +118,20 @@ impl Control {
         !self.pacer.is_expedited(now)
     }
 
-    /// The time from the last call of [`Self::handle_timeout`] to the next one, unless another input arrives.
-    pub fn poll_interval(&self) -> Duration {
-        let since = self
-            .last_run
-            .zip(self.last_activity)
-            .map(|(last_run, last_activity)| last_run.saturating_duration_since(last_activity));
-        let is_busy = self.transferring || since.is_some_and(|since| since < BUSY_FOR);
-        let otherwise = || if is_busy { self.busy_poll_interval() } else { IDLE_POLL_INTERVAL };
-        let interval = self.work_interval().unwrap_or_else(otherwise);
-        if self.has_sources { interval.min(RETRY_WITHIN) } else { interval }
+    /// When to call [`Self::handle_timeout`] again.
+    pub fn sleep(&self) -> Sleep {
+        let Some(last_run) = self.last_run else { return Sleep { interval: Duration::ZERO, wake_on: None } };
+        let is_busy = self.transferring || self.last_activity.is_some_and(|at| at >= last_run);
+        let idle =
+            if self.pacer.is_expedited(last_run) { CHANGING_POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
+        match self.work_interval().or_else(|| is_busy.then(|| self.busy_poll_interval())) {
+            Some(interval) if interval <= URGENT_POLL_INTERVAL => Sleep { interval, wake_on: None },
+            Some(interval) => Sleep { interval: interval.min(idle), wake_on: Some(WakeOn::FailedSyn) },
+            None => Sleep { interval: idle, wake_on: Some(WakeOn::AnyEvent) },
+        }
     }
 
-    /// The [`Self::poll_interval`] if there is unfinished work: waiting events, a scan, or frames or young flows that are
+    /// The [`Sleep::interval`] if there is unfinished work: waiting events, a scan, or frames or young flows that are
     /// held back.
     pub fn work_interval(&self) -> Option<Duration> {
         if self.has_waiting_events {
@@ -135,7 +147,7 @@ impl Control {
         }
     }
 
-    /// The [`Self::poll_interval`] while flows open and close.
+    /// The [`Sleep::interval`] while flows open and close.
     pub fn busy_poll_interval(&self) -> Duration {
         let Some(last_run) = self.last_run else { return URGENT_POLL_INTERVAL };
         if self.transferring

@@ -152,6 +152,12 @@ pub(crate) static FRAGMENTS: LruHashMap<FlowKey, Ports> = LruHashMap::with_max_e
 /// The ring buffer of flow events for the daemon ([`crate::abi::RawEvent`]).
 #[map]
 pub(crate) static EVENTS: RingBuf = RingBuf::with_byte_size(1 << 22, 0);
+/// The kinds of event that the daemon waits for, as a bit for each number. Not pinned.
+#[map]
+pub(crate) static WAKE_ON: Array<u32> = Array::with_max_entries(1, 0);
+/// The ring buffer that wakes the daemon for those. Its size is that of the largest memory page. Not pinned.
+#[map]
+pub(crate) static WAKE_UPS: RingBuf = RingBuf::with_byte_size(1 << 16, 0);
 /// The ring buffer of packets that the daemon must handle ([`crate::abi::Punt`]).
 #[map]
 pub(crate) static PUNTS: RingBuf = RingBuf::with_byte_size(1 << 21, 0);

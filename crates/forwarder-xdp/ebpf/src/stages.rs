@@ -27,7 +27,7 @@ use crate::hook::Hook;
 use crate::maps::{COUNTERS, HEADERS, INDEX, PAIRS, STARTS, TALLIES, WORK, Work};
 use crate::services::identifying_port;
 
-/// `BPF_RB_NO_WAKEUP`: the daemon polls for events and need not be woken.
+/// `BPF_RB_NO_WAKEUP`: nobody waits on the descriptor of the event ring.
 const NO_WAKEUP: u64 = 1;
 
 /// Returns this CPU's counters.

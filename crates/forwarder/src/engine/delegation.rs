@@ -36,6 +36,10 @@ macro_rules! delegate_forwarder {
             self.$engine.poll_events(events, limit)
         }
 
+        fn poll_ready(&self, on: $crate::WakeOn, waker: &std::task::Waker) -> std::task::Poll<()> {
+            self.$engine.poll_ready(on, waker)
+        }
+
         fn poll_echoes(&self, tokens: &mut Vec<u64>) {
             self.$engine.poll_echoes(tokens);
         }

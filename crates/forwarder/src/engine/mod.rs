@@ -35,6 +35,7 @@ mod young_flows;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -54,7 +55,7 @@ use unserved_clients::UnservedClients;
 
 use crate::counters::SharedCounters;
 use crate::plan::{NextHops, Plan};
-use crate::{Counters, Drop, InstallError};
+use crate::{Counters, Drop, InstallError, Sleeper, WakeOn};
 pub use clock::{Clock, wall_ms};
 pub use compiled_plan::CompiledPlan;
 pub use decision_snapshot::FlowSnapshot;
@@ -90,6 +91,8 @@ pub struct Engine {
     fragments: Mutex<Fragments>,
     pub(crate) held: Mutex<WaitingFrames>,
     events: Mutex<VecDeque<FlowEvent>>,
+    /// It is locked after `events`.
+    sleeper: Mutex<Sleeper>,
     echoes: Mutex<Vec<u64>>,
     clock: Clock,
     timestamps: TimestampClock,
@@ -152,6 +155,7 @@ impl Engine {
             fragments: Mutex::default(),
             held: Mutex::default(),
             events: Mutex::default(),
+            sleeper: Mutex::default(),
             echoes: Mutex::default(),
             clock,
             timestamps: TimestampClock::started_now(),
@@ -311,7 +315,21 @@ impl Engine {
             self.counters.events_lost.fetch_add(1, Ordering::Relaxed);
         } else {
             events.push_back(event);
+            lock(&self.sleeper).handle_event(event.kind);
         }
+    }
+
+    /// See [`crate::Forwarder::poll_ready`].
+    pub fn poll_ready(&self, on: WakeOn, waker: &Waker) -> Poll<()> {
+        let events = lock(&self.events);
+        let mut sleeper = lock(&self.sleeper);
+        if !sleeper.is_waiting(on, waker) {
+            if events.iter().any(|event| on.includes(event.kind)) {
+                return Poll::Ready(());
+            }
+            sleeper.wait(on, waker);
+        }
+        Poll::Pending
     }
 
     /// Appends at most `limit` pending events, and returns whether more are waiting. See

@@ -13,17 +13,19 @@
 //! Decisions are in `reconcile`, in `policy` and in the core crates. Each part is a type in a module below this one, and none
 //! knows the driver. The modules in `driver` have the driver's methods for one kind of input or output each.
 //!
-//! Every arm of the `select!` is cancel-safe: each is a channel receive or a sleep.
+//! Every arm of the `select!` is cancel-safe: each is a channel receive, a sleep, or a check for the forwarder's events.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use phalanx_config::System;
 use phalanx_control::leave_sequence::LeaveStep;
 use phalanx_control::nat_reply_exchange::NatReplyExchange;
-use phalanx_control::{Control, Event as ControlEvent};
+use phalanx_control::{Control, Event as ControlEvent, Sleep};
 use phalanx_fitness::Reports;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Forwarder;
@@ -152,9 +154,13 @@ impl ControlDriver {
         let mut status_at = ran_at;
         let mut metadata_at = ran_at;
         let mut advertised = self.shared.advertiser.subscribe();
+        let forwarder = Arc::clone(&self.forwarder);
         self.start(ran_at);
         loop {
-            let sleep = alarm.sleep_until(ran_at + self.core.poll_interval());
+            let Sleep { interval, wake_on } = self.core.sleep();
+            let sleep = alarm.sleep_until(status_at.min(ran_at + interval));
+            let has_events =
+                poll_fn(|task| wake_on.map_or(Poll::Pending, |on| forwarder.poll_ready(on, task.waker())));
             let mut runs_timers = true;
             tokio::select! {
                 Some(event) = inboxes.membership.recv() => {
@@ -167,7 +173,7 @@ impl ControlDriver {
                     // Frames arrive in bursts. Batching lets one round of the replicator serve many of them.
                     with_waiting(event, || inboxes.peers.try_recv()).take(PEER_EVENT_BATCH).for_each(|event| self.handle_peer(event));
                     // The forwarder's events are cheaper in one batch per poll interval.
-                    runs_timers = Instant::now() >= ran_at + self.core.poll_interval();
+                    runs_timers = Instant::now() >= ran_at + self.core.sleep().interval;
                 }
                 Some(change) = inboxes.health.recv() => {
                     // The tables are rebuilt once when many backends fail together.
@@ -182,6 +188,7 @@ impl ControlDriver {
                 Some(finished) = inboxes.finished.recv() => self.handle_finished(finished),
                 () = self.catalog.changed() => self.state.inputs.own.catalog = self.catalog.summary(),
                 Some(request) = inboxes.requests.recv() => self.handle_request(request),
+                () = has_events => {}
                 () = sleep => {}
             }
             // Send pending messages first, because the steps below may visit every service or flow.

@@ -24,6 +24,7 @@ mod service_options;
 mod syn_flood;
 mod traffic_counters;
 mod unknown_flows;
+mod wake_ups;
 mod young_flows;
 
 type Test = fn(&mut Start<'_>);
@@ -37,6 +38,7 @@ pub(super) const ALL: &[(&str, Test)] = &[
     ("a flow is owned only under a lease", lease),
     ("a visit returns exactly the flows of the requested rows", visits),
     ("events report new, established, closing and expired flows", events),
+    ("an event wakes the daemon once, and only if it waits for that kind", wake_ups::by_kind),
     ("a holder that is not the owner reports flows it forwards", touches),
     ("a stale record is not used before the holders are asked", stale_records),
     ("the creation time is set once, and an acknowledgement covers one version", stamps),

@@ -2,8 +2,10 @@
 
 use std::collections::HashSet;
 
+use phalanx_forwarder::WakeOn;
+
 use super::*;
-use crate::control::flush_pacing::{IDLE_POLL_INTERVAL, URGENT_POLL_INTERVAL};
+use crate::control::flush_pacing::{IDLE_POLL_INTERVAL, Sleep, URGENT_POLL_INTERVAL};
 
 #[test]
 fn poll_interval_is_short_only_during_flow_activity() {
@@ -13,19 +15,20 @@ fn poll_interval_is_short_only_during_flow_activity() {
     cluster.members.get_mut(&1).expect("the member exists").0.set_usable(now, &usable);
     cluster.see(&[1, 2], &[], 1, None);
     cluster.pass(LINGER + 20 * TICK);
-    let poll_interval = |cluster: &Cluster| cluster.members[&1].0.poll_interval();
-    assert_eq!(poll_interval(&cluster), IDLE_POLL_INTERVAL);
+    let sleep = |cluster: &Cluster| cluster.members[&1].0.sleep();
+    let idle = Sleep { interval: IDLE_POLL_INTERVAL, wake_on: Some(WakeOn::AnyEvent) };
+    assert_eq!(sleep(&cluster), idle);
     cluster.forwarder(1).renew_lease(Duration::from_secs(60));
     let syn = (0..FLOWS).find(|n| cluster.holders(*n)[0] == 1).expect("a flow that this member owns");
     for flags in ["S", "A"] {
         let line = format!("ip4 198.51.100.7>192.0.2.1 tcp {}>80 {flags}", 1024 + syn);
-        assert_eq!(poll_interval(&cluster), IDLE_POLL_INTERVAL, "a SYN alone does not cause busy polling");
+        assert_eq!(sleep(&cluster), idle, "a SYN alone does not cause busy polling");
         cluster.forwarder(1).inject(&frame(&line), Link::Ethernet, 1);
         cluster.pass(TICK);
     }
-    assert_eq!(poll_interval(&cluster), URGENT_POLL_INTERVAL);
+    assert_eq!(sleep(&cluster), Sleep { interval: URGENT_POLL_INTERVAL, wake_on: None });
     cluster.pass(2 * TICK);
-    assert_eq!(poll_interval(&cluster), IDLE_POLL_INTERVAL);
+    assert_eq!(sleep(&cluster), idle);
 }
 
 #[test]

@@ -1,14 +1,16 @@
 //! Tests of what the owner does with a server's refusals, FINs and RSTs, with real frames.
 
+use std::task::Waker;
+
 use phalanx_flow::encap::{BareSegment, IcmpError, icmp_error};
 use phalanx_flow::packet::tcp_flags::{ACK, FIN, RST, SYN};
 use phalanx_flow::packet::{FrameBuf, HEADROOM, Link, Packet, parse};
+use phalanx_forwarder::WakeOn;
 use phalanx_forwarder::rewrite::bare_packet;
 use phalanx_testkit::conformance::frames::{OUR_MAC, ROUTER_MAC};
 use phalanx_testkit::in_memory::Output;
 
 use super::*;
-use crate::control::flush_pacing::RETRY_WITHIN;
 use crate::control::settled_handover::CALM_FOR;
 use crate::control::source_nat::server_probes::{CLOSED_UNSEEN_WITHIN, MIN_AGE, PER_SECOND, TIME_WAIT};
 use crate::control::source_nat::syn_retries::ANSWER_WITHIN;
@@ -313,10 +315,33 @@ fn refusal_passes_to_the_client_if_the_syn_had_data_or_a_member_is_older() {
 }
 
 #[test]
+fn refused_syn_ends_the_sleep_of_an_idle_or_batching_member() {
+    for is_batching in [false, true] {
+        let mut cluster = snat(2, 1);
+        cluster.configure(|settings| settings.flush_interval = 25 * POLL);
+        cluster.pass(LINGER + 20 * TICK);
+        let [owner, _] = cluster.holders(0);
+        if is_batching {
+            let other = (1..u16::MAX).find(|n| cluster.holders(*n)[0] == owner).expect("a flow");
+            cluster.open_translated(owner, other);
+            cluster.step(POLL);
+        }
+        let wake_on = cluster.members[&owner].0.sleep().wake_on.expect("the member sleeps");
+        assert_eq!(wake_on == WakeOn::FailedSyn, is_batching);
+        let is_ready =
+            |cluster: &Cluster| cluster.forwarder(owner).poll_ready(wake_on, Waker::noop()).is_ready();
+        assert!(!is_ready(&cluster));
+        let syn = cluster.segment(owner, key(0), SYN, CLIENT, 0).to_server.expect("a SYN");
+        cluster.segment(owner, syn.key.reversed(), RST | ACK, 0, CLIENT + 1);
+        // The waker has been used, so this call looks at the queue again.
+        assert!(is_ready(&cluster));
+    }
+}
+
+#[test]
 fn occupied_source_is_replaced_a_bounded_number_of_times() {
     let mut cluster = snat(1, 0);
     cluster.pass(20 * TICK);
-    assert!(cluster.members[&1].0.poll_interval() <= RETRY_WITHIN);
     let mut sources = Vec::new();
     let mut left = cluster.segment(1, key(0), SYN, CLIENT, 0);
     while let Some(syn) = left.to_server {

@@ -15,7 +15,7 @@ use crate::flow_tables::{self, ANY};
 use crate::half_open_table::{self, Changed};
 use crate::hook::Hook;
 use crate::lookup_results::FoundIn;
-use crate::maps::{CACHE, EVENTS, FRAGMENTS, Work};
+use crate::maps::{CACHE, EVENTS, FRAGMENTS, WAKE_ON, WAKE_UPS, Work};
 
 /// Writes the decision to the flow tables, and then carries out its verdict.
 #[inline(always)]
@@ -231,6 +231,20 @@ pub(crate) fn send_event(
         (&raw mut (*ptr).kind).cast::<u64>().write(rest);
     }
     event.submit(NO_WAKEUP);
+    wake_daemon(kind);
+}
+
+/// Wakes the daemon if it waits for this kind of event. It must then ask again.
+#[inline(always)]
+fn wake_daemon(kind: FlowEventKind) {
+    let Some(wanted) = WAKE_ON.get_ptr_mut(0) else { return };
+    // SAFETY: the pointer comes from a map lookup, which the verifier checks.
+    if unsafe { wanted.read_volatile() } & 1 << kind as u8 == 0 {
+        return;
+    }
+    // SAFETY: as above.
+    unsafe { wanted.write_volatile(0) };
+    let _ = WAKE_UPS.output::<u64>(0, 0);
 }
 
 const _: () = assert!(core::mem::offset_of!(RawEvent, kind) == 80);

@@ -111,18 +111,19 @@ impl XdpForwarder {
                 && let Some(entry) = entry_to_merge(entry_of(record, backend, now_ms), known.as_ref())
             {
                 changes.push(Change::of_entry(change::MERGE, &record.key, &entry));
-                positions.push(position);
+                positions.push(Some(position));
+                if known.is_some() {
+                    changes.push(Change::new(change::PROMOTE, &record.key));
+                    positions.push(None);
+                }
             }
         }
         let mut merged = vec![false; records.len()];
-        let mut promoted = Vec::new();
         for (position, made) in positions.into_iter().zip(self.maps.apply.make(&changes)) {
-            merged[position] = made;
-            if made && half_open[position].is_some() {
-                promoted.push(Change::new(change::REMOVE_HALF_OPEN, &records[position].key));
+            if let Some(position) = position {
+                merged[position] = made;
             }
         }
-        self.maps.apply.make(&promoted);
         merged
     }
 }
@@ -138,8 +139,7 @@ fn entry_to_merge(received: FlowEntry, half_open: Option<&FlowEntry>) -> Option<
         && known.backend == received.backend
         && known.flags.with(FlowFlags::PROTECTED | FlowFlags::STALE, false) == received.flags
         && known.update < received.update;
-    // A change has no room for the server's FIN.
-    if !is_update || known.has_server_fin() {
+    if !is_update {
         return None;
     }
     let last_seen_ms = received.last_seen_ms.max(known.last_seen_ms);

@@ -8,10 +8,13 @@ pub const TICK: Duration = Duration::from_millis(25);
 /// The longest interval. Each round also checks that the forwarder is alive.
 const LONGEST_INTERVAL: Duration = Duration::from_millis(100);
 
+/// A round may be this late before the forwarder's lease runs out.
+const LEASE_MARGIN: Duration = Duration::from_millis(75);
+
 /// The time from one round to the next. `timer` is the time until the earliest timer, and `longest_lease` the longest
 /// lease that the forwarder accepts. `polls` means that the thread waits for something that does not wake it.
 pub fn interval(timer: Duration, longest_lease: Duration, polls: bool) -> Duration {
-    if polls { TICK } else { timer.min(longest_lease / 4).clamp(TICK, LONGEST_INTERVAL) }
+    if polls { TICK } else { timer.min(longest_lease.saturating_sub(LEASE_MARGIN)).clamp(TICK, LONGEST_INTERVAL) }
 }
 
 #[cfg(test)]
@@ -26,7 +29,8 @@ mod tests {
             (0, 10_000, false, 25),
             (600, 10_000, false, 100),
             (80, 10_000, true, 25),
-            (80, 100, false, 25),
+            (80, 125, false, 50),
+            (80, 60, false, 25),
         ] {
             assert_eq!(interval(ms(timer), ms(lease), polls), ms(expected), "{timer} {lease} {polls}");
         }

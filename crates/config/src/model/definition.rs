@@ -244,7 +244,7 @@ pub struct ServiceDefinition {
     /// Default: `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fragment: Option<bool>,
-    /// With `owner_site = "entry"`, new connections use the entry site's backends while at least this percentage of
+    /// With `owner_site = "entry"` or `"local"`, new connections use the entry site's backends while at least this percentage of
     /// them, by weight, is healthy. Otherwise they use the backends of all sites.
     ///
     /// Default: `50`.
@@ -263,7 +263,7 @@ pub struct ServiceDefinition {
     /// Default: `"all"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub spares: Option<crate::Spares>,
-    /// With method `snat`: the number of further backends that get a SYN which a backend has refused. After those, the
+    /// With method `snat`: the number of further backends that get a SYN which a backend has refused or ignored. After those, the
     /// client's retransmissions are further attempts for 3 s. With `0`, the client is refused at once.
     ///
     /// Value: 0 to 10. Default: `2`, and `0` with `affinity`.

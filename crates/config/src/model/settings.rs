@@ -38,7 +38,7 @@ pub struct MemberConfig {
     ///
     /// Default: `100`.
     pub weight: u32,
-    /// The member's site, for `owner_site = "entry"` and `backup_site = "other"`.
+    /// The member's site, for `owner_site = "entry"` or `"local"`, and for `backup_site = "other"`.
     ///
     /// Value: a name. Default: `""`.
     pub site: String,
@@ -139,7 +139,7 @@ pub struct ClusterConfig {
     ///
     /// Default: `"rendezvous"`.
     pub scoring: ScoringKind,
-    /// The timing of failure detection: `lan` for round trips of a few milliseconds, and `wan` for up to a few hundred.
+    /// The timing of failure detection: `lan` for round trips of a few milliseconds, and `wan` for up to 100 ms.
     /// Cluster-wide.
     ///
     /// Default: `"lan"`.
@@ -171,7 +171,7 @@ pub struct ClusterConfig {
     ///
     /// Default: `"any"`.
     pub owner_site: OwnerSite,
-    /// The names of all sites. Required with `owner_site = "entry"`, and ignored otherwise. Cluster-wide.
+    /// The names of all sites. Required with `owner_site = "entry"`. Cluster-wide.
     ///
     /// Value: a list of 1 to 15 names. Default: none.
     pub sites: Vec<String>,
@@ -254,7 +254,7 @@ pub enum Profile {
     /// Round trips of a few milliseconds.
     #[default]
     Lan,
-    /// Round trips of up to a few hundred milliseconds.
+    /// Round trips of up to 100 ms.
     Wan,
 }
 

@@ -217,6 +217,9 @@ pub mod change {
     pub const IS_INDEXED: u32 = 13;
     /// Removes the source from the source index, if that names the flow and the flow's record does not have the source.
     pub const PRUNE_SOURCE: u32 = 14;
+    /// Removes the flow from the half-open table if the main flow table has the same connection, whose entry gets the
+    /// server's FIN. It follows a [`MERGE`] at once, because the client may acknowledge that FIN at any moment.
+    pub const PROMOTE: u32 = 15;
 }
 
 /// The maximum number of changes in one run of [`APPLY`](super::APPLY).

@@ -42,9 +42,9 @@ use path_test::{EchoSender, PathTest};
 use relay::{Message, Relay};
 
 /// The longest lease of an XDP program, and so how long it keeps creating records after its daemon dies. Those records
-/// are not replicated, and the backup may hold an earlier connection of the same tuple. The lease must be much longer
-/// than `TICK`, or a busy host would hand its new flows to their backups.
-pub const XDP_LEASE: Duration = Duration::from_millis(100);
+/// are not replicated, and the backup may hold an earlier connection of the same tuple. The lease must outlast the
+/// interval of its renewal by far, or a busy host would hand its new flows to their backups.
+pub const XDP_LEASE: Duration = Duration::from_millis(125);
 
 /// For this long after its last renewal the daemon counts as late rather than dead. Its XDP program keeps creating
 /// records wherever no other member can.

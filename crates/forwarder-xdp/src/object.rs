@@ -9,11 +9,11 @@ use phalanx_flow::microflow_cache;
 use phalanx_flow::siphash::siphash;
 use phalanx_forwarder::engine::TableLimits;
 
-use crate::abi::{APPLY, BLOCK_WORDS};
+use crate::abi::BLOCK_WORDS;
 use crate::half_open_set::SET_FLOWS;
 use crate::load_error::{chain, is_permission};
 use crate::maps::pinned_maps;
-use crate::programs::{self, Hook, Programs};
+use crate::programs::{Hook, Programs};
 use crate::{Config, StartError, kernel_features, pins, slot_table, traffic_stats, tuple_filter};
 
 /// The little-endian object file that `cargo xtask ebpf build` produces.
@@ -174,7 +174,5 @@ pub(crate) fn load(
     })?;
     let mut programs = Programs::new(ebpf, path);
     programs.entry(config.hook)?;
-    // This program is never attached, so its type does not depend on the hook.
-    programs::load(&mut programs.ebpf, &programs.path, Hook::Xdp, APPLY)?;
     Ok(Loaded { programs, bytes, adopted, lock })
 }

@@ -1,16 +1,23 @@
 //! The programs of each hook. They are loaded when the first interface needs them, because the verifier takes a while.
 
+use std::collections::{BTreeMap, HashMap};
 use std::io;
+use std::num::NonZero;
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
+use std::sync::Mutex;
+use std::thread;
 
 use aya::Ebpf;
 use aya::programs::Program;
 use phalanx_forwarder::ForwarderKind;
 
-use crate::abi::{ENTRY, STAGES};
+use crate::abi::{APPLY, ENTRY, STAGES};
 use crate::load_error::refused;
 use crate::map_syscalls::{Map, data, maps_of_program};
-use crate::{StartError, slot_table};
+use crate::{StartError, lock, slot_table};
+
+/// The most programs that the kernel verifies at once. With more, a start would still wait for the longest one.
+const MAX_VERIFIERS: usize = 4;
 
 /// The place in the kernel where the programs get an interface's packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,19 +108,26 @@ impl Programs {
         Self { ebpf, path, entries: Vec::new(), slot_readers: Vec::new() }
     }
 
-    /// Returns a new descriptor for the program that is attached at `hook`. The first call loads it and its stages.
+    /// Returns a new descriptor for the program that is attached at `hook`. The first call loads it, its stages and
+    /// [`APPLY`].
     pub(crate) fn entry(&mut self, hook: Hook) -> Result<OwnedFd, StartError> {
         if let Some((_, entry)) = self.entries.iter().find(|(loaded, _)| *loaded == hook) {
             return entry.try_clone().map_err(|error| StartError::system("open the BPF program", error));
         }
+        let name = hook.program(ENTRY);
+        let stages = (0..STAGES.len() as u32).map(|index| Stage { hook, index });
+        let mut wanted: Vec<_> = stages.clone().map(|stage| (hook, stage.name())).collect();
+        // These take longest, so they start early. The first stage stays first, so that a refusal names the configured
+        // hook: `APPLY` is never attached, and is an XDP program with either.
+        wanted.splice(1..1, [(Hook::Xdp, APPLY.to_owned()), (hook, name.clone())]);
+        load_all(&mut self.ebpf, &self.path, &wanted)?;
         let mut slot_readers = Vec::new();
-        for stage in (0..STAGES.len() as u32).map(|index| Stage { hook, index }) {
+        for stage in stages {
             stage.enter(&mut self.ebpf, &self.path)?;
             if self.reads_slot_table(&stage.name())? {
                 slot_readers.push(stage);
             }
         }
-        let name = hook.program(ENTRY);
         let entry = load(&mut self.ebpf, &self.path, hook, &name)?;
         if self.reads_slot_table(&name)? {
             let message = format!("{name} reads the slot table but is not a tail call stage");
@@ -157,10 +171,46 @@ impl Programs {
     }
 }
 
+/// Loads the programs on several threads, because the verifier takes most of a start. An error is that of the first
+/// program in `wanted` that has one.
+fn load_all(ebpf: &mut Ebpf, path: &str, wanted: &[(Hook, String)]) -> Result<(), StartError> {
+    let mut programs: HashMap<_, _> = ebpf.programs_mut().collect();
+    let queue = wanted.iter().map(|(hook, name)| (*hook, name, programs.remove(name.as_str())));
+    let queue = Mutex::new(queue.enumerate());
+    let errors = Mutex::new(BTreeMap::new());
+    let next = || lock(&queue).next();
+    let work = || {
+        while let Some((position, (hook, name, program))) = next() {
+            if let Err(error) = load_program(program, path, hook, name) {
+                lock(&errors).insert(position, error);
+                return;
+            }
+        }
+    };
+    let threads = thread::available_parallelism().map_or(1, NonZero::get).min(MAX_VERIFIERS);
+    thread::scope(|scope| {
+        for _ in 1..threads {
+            // The other threads do the work of one that cannot start.
+            let _ = thread::Builder::new().name("phalanx-verify".to_owned()).spawn_scoped(scope, work);
+        }
+        work();
+    });
+    lock(&errors).pop_first().map_or(Ok(()), |(_, error)| Err(error))
+}
+
 /// Loads a program unless it is loaded, and returns a new descriptor for it.
-pub(crate) fn load(ebpf: &mut Ebpf, path: &str, hook: Hook, name: &str) -> Result<OwnedFd, StartError> {
+fn load(ebpf: &mut Ebpf, path: &str, hook: Hook, name: &str) -> Result<OwnedFd, StartError> {
+    load_program(ebpf.program_mut(name), path, hook, name)
+}
+
+fn load_program(
+    program: Option<&mut Program>,
+    path: &str,
+    hook: Hook,
+    name: &str,
+) -> Result<OwnedFd, StartError> {
     let missing = || lacks(path, &format!("{} program {name}", hook.label()));
-    let program = ebpf.program_mut(name).ok_or_else(missing)?;
+    let program = program.ok_or_else(missing)?;
     let is_loaded = program.fd().is_ok();
     let loaded = match (&mut *program, hook) {
         _ if is_loaded => Ok(()),

@@ -263,8 +263,8 @@ pub struct ServiceDefinition {
     /// Default: `"all"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub spares: Option<crate::Spares>,
-    /// With method `snat`: the number of further backends that get a SYN which a backend has refused or ignored. After those, the
-    /// client's retransmissions are further attempts for 3 s. With `0`, the client is refused at once.
+    /// With method `snat`: the number of further backends that get a SYN which a backend has refused or ignored. After
+    /// those, the client's retransmissions are further attempts for 3 s. With `0`, the client is refused at once.
     ///
     /// Value: 0 to 10. Default: `2`, and `0` with `affinity`.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -14,7 +14,7 @@ use phalanx_membership::MemberState;
 use super::{Control, Event};
 
 /// An unranked member waits up to `LEAVE_TIMEOUT` for its transfers and for the other members to switch. It then stays
-/// for `LEAVE_GRACE` to forward packets in flight.
+/// for `LEAVE_GRACE` to forward packets in flight, if any member is left to take them.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 const LEAVE_GRACE: Duration = Duration::from_millis(500);
 
@@ -85,7 +85,8 @@ impl Control {
             && is_unranked
             && (self.handed_over(now) || now.duration_since(since) >= LEAVE_TIMEOUT)
         {
-            self.leave = Leave::Ready { since: Some(since), at: now + LEAVE_GRACE };
+            let grace = if self.view.ranked().next().is_some() { LEAVE_GRACE } else { Duration::ZERO };
+            self.leave = Leave::Ready { since: Some(since), at: now + grace };
             self.forwarder.flush_cache();
         }
         if matches!(self.leave, Leave::Ready { at, .. } if at <= now) {

@@ -17,6 +17,7 @@ use rustix::net::{AddressFamily, SocketType, socket};
 
 use crate::output::{print, print_error, report_invalid_file};
 
+pub(crate) mod dry_start;
 mod services;
 
 /// The MTU between members, in bytes, that fits a client's 1,500-byte packet plus the hand-off headers.
@@ -239,6 +240,9 @@ fn host_warnings(config: &Config) -> Vec<String> {
     if let Err(error) = check_limits(config.forwarder.kind, &config.services) {
         out.push(format!("a member would refuse this file: {error}"));
     }
+    out.extend(
+        dry_start::refusal(config).map(|refusal| format!("a member would refuse this file: {refusal}")),
+    );
     if let Some(refusal) = phalanx_commands::refusal_for_old_members(config) {
         out.push(format!("the running member would refuse this file: {refusal}"));
     }

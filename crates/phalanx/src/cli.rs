@@ -196,6 +196,10 @@ fn run(file: &Path, bpf_object: Option<PathBuf>, config_map: Option<String>) -> 
         print_error(&format!("{}: forwarder.kind: {reason}", printable(&file.to_string_lossy())));
         return ExitCode::from(EXIT_USAGE);
     }
+    if let Some(refusal) = check::dry_start::refusal(&config) {
+        print_error(&format!("{}: {refusal}", printable(&file.to_string_lossy())));
+        return ExitCode::from(EXIT_USAGE);
+    }
     if bpf_object.is_some() {
         config.forwarder.bpf_object = bpf_object;
     }

@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
-/// The shortest interval between two rounds. Timers that are due within it share one wake-up.
+/// The interval between two rounds while the thread polls.
 pub const TICK: Duration = Duration::from_millis(25);
+
+/// The shortest interval otherwise. A LAN's periods are multiples of it, so its timers share their wake-ups.
+const SHORTEST_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The longest interval. Each round also checks that the forwarder is alive.
 const LONGEST_INTERVAL: Duration = Duration::from_millis(100);
@@ -14,7 +17,11 @@ const LEASE_MARGIN: Duration = Duration::from_millis(75);
 /// The time from one round to the next. `timer` is the time until the earliest timer, and `longest_lease` the longest
 /// lease that the forwarder accepts. `polls` means that the thread waits for something that does not wake it.
 pub fn interval(timer: Duration, longest_lease: Duration, polls: bool) -> Duration {
-    if polls { TICK } else { timer.min(longest_lease.saturating_sub(LEASE_MARGIN)).clamp(TICK, LONGEST_INTERVAL) }
+    if polls {
+        TICK
+    } else {
+        timer.min(longest_lease.saturating_sub(LEASE_MARGIN)).clamp(SHORTEST_INTERVAL, LONGEST_INTERVAL)
+    }
 }
 
 #[cfg(test)]
@@ -26,11 +33,11 @@ mod tests {
         let ms = Duration::from_millis;
         for (timer, lease, polls, expected) in [
             (80, 10_000, false, 80),
-            (0, 10_000, false, 25),
+            (0, 10_000, false, 50),
             (600, 10_000, false, 100),
             (80, 10_000, true, 25),
             (80, 125, false, 50),
-            (80, 60, false, 25),
+            (30, 125, false, 50),
         ] {
             assert_eq!(interval(ms(timer), ms(lease), polls), ms(expected), "{timer} {lease} {polls}");
         }

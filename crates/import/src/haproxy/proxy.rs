@@ -158,8 +158,7 @@ impl<'a> Proxy<'a> {
             }
             "connect" => {
                 self.connect_timeout = time;
-                let why =
-                    "the client's own timeout applies, and members do not retry a server that is silent";
+                let why = "the client's own timeout applies, and members try another server after about 2 s of silence";
                 self.notes.left_out(&line.location, "timeout connect", why);
             }
             "client" | "server" | "tunnel" => {

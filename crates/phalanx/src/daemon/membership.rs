@@ -29,7 +29,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::clock_steps::Step;
 use super::compatibility::CompatibilityMonitor;
 use super::peers::Peers;
-use super::policy::membership_rounds::{self, TICK};
+use super::policy::membership_rounds;
 use phalanx_netlink::Waker;
 use phalanx_status::Problems;
 use phalanx_status::{FORWARDER_DEAD, Lease, PauseMonitor, Reporter};
@@ -60,7 +60,7 @@ const MEMBERSHIP_NICE: i32 = -15;
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
 /// The most datagrams handled per round, so that a backlog or flood cannot starve timers, lease renewal and commands. A
-/// batch takes a few milliseconds, less than [`TICK`].
+/// batch takes a few milliseconds, less than [`membership_rounds::TICK`].
 const DATAGRAMS_AT_ONCE: usize = 256;
 
 /// A command from the control task to the membership thread.
@@ -299,7 +299,7 @@ impl Worker {
                 self.handle_command(command);
             }
             let now = Instant::now();
-            if now < self.round_at + TICK {
+            if now < self.next_round() {
                 self.drain();
                 self.renew_lease();
                 continue;

@@ -59,10 +59,13 @@ fn apply(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Chang
     if change.what == change::PRUNE_SOURCE {
         return source_index::prune(header, plans & 1, change);
     }
+    if change.what == change::PROMOTE {
+        return promote(counters, header, &change.key);
+    }
     if change.what == change::RELEASE {
         return release(counters, header, change);
     }
-    if !matches!(change.what, change::PUT | change::REMOVE_HALF_OPEN | change::REMOVE_YOUNG | change::PROMOTE)
+    if !matches!(change.what, change::PUT | change::REMOVE_HALF_OPEN | change::REMOVE_YOUNG)
         && let Some(entry) = flow_tables::find_in_map(&change.key)
     {
         // SAFETY: the pointer comes from a map lookup, which the verifier checks. Other CPUs write only individual
@@ -77,7 +80,6 @@ fn apply(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Chang
     }
     let made = half_open_table::change(counters, header, &change.key, |known| match (change.what, known) {
         (change::PUT, _) => Changed::Insert(entry_of(change)),
-        (change::PROMOTE, Some(entry)) => promote(entry, &change.key),
         (_, Some(entry)) => apply_to(entry, change),
         (_, None) => Changed::No,
     });
@@ -90,15 +92,17 @@ fn apply(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Chang
 
 /// Carries out [`change::PROMOTE`].
 #[inline(always)]
-fn promote(half_open: &FlowEntry, key: &FlowKey) -> Changed {
-    let Some(merged) = flow_tables::find_in_map(key) else { return Changed::No };
+fn promote(counters: &mut CpuCounters, header: &Header, key: &FlowKey) -> bool {
+    let Some(merged) = flow_tables::find_in_map(key) else { return false };
     // SAFETY: the pointer comes from a map lookup, which the verifier checks. Other CPUs write only individual fields.
     let merged = unsafe { &mut *merged };
-    if merged.created_at != half_open.created_at {
-        return Changed::No;
-    }
-    merged.keep_server_fin(half_open);
-    Changed::Remove
+    half_open_table::change(counters, header, key, |known| match known {
+        Some(entry) if entry.created_at == merged.created_at => {
+            merged.keep_server_fin(entry);
+            Changed::Remove
+        }
+        _ => Changed::No,
+    })
 }
 
 /// Carries out [`change::RELEASE`]. The set stays locked until the main flow table has the entry, so that no concurrent

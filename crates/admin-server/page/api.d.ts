@@ -910,6 +910,8 @@ export interface ClusterProblem {
   remedy: string;
   /** The site whose problem `site_unreachable` explains this one. Displays for people leave such a problem out. */
   unreachable_site?: string;
+  /** With `split_brain`, the member on the other side of the partition. */
+  peer?: number;
 }
 
 /** The severity of a problem. */

@@ -34,6 +34,9 @@ pub struct ClusterProblem {
     /// The site whose problem `site_unreachable` explains this one. Displays for people leave such a problem out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreachable_site: Option<String>,
+    /// With `split_brain`, the member on the other side of the partition.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peer: Option<u32>,
 }
 
 /// The severity of a problem.

@@ -130,6 +130,7 @@ impl Problems {
                 detail: condition.detail.clone(),
                 remedy: definition.remedy.to_owned(),
                 unreachable_site: None,
+                peer: condition.peer.map(|peer| peer.0),
             })
         })
     }

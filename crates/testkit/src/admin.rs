@@ -94,6 +94,7 @@ impl AdminSource for Fake {
             detail: "member 2 is down".into(),
             remedy: remedy.into(),
             unreachable_site: None,
+            peer: None,
         };
         ClusterProblems { problems: vec![problem], missing: Vec::new() }
     }

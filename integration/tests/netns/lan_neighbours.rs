@@ -195,7 +195,11 @@ fn assert_one_member_holds_all_addresses(ids: &[u32], rules: &str) {
     nft(rules);
     until("member 1 holds them all", || site.ids().all(|id| source_holders(&site, id) == [Some(1); 8]));
     until("both members report the partition", || {
-        site.ids().all(|id| site.ask(id, "/v1/problems").to_string().contains("split_brain"))
+        [(1, 2), (2, 1)].into_iter().all(|(id, peer)| {
+            let list = site.ask(id, "/v1/problems");
+            let mut problems = list["problems"].as_array().into_iter().flatten();
+            problems.any(|problem| problem["code"] == "split_brain" && problem["peer"] == peer)
+        })
     });
     nft("flush ruleset");
     site.until_settled();

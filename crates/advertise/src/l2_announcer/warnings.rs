@@ -50,7 +50,11 @@ impl Warnings {
         for conflict in &conflicts {
             let (summary, detail) = conflict.describe(all.role(conflict.vip));
             let about = (conflict.code(), Subject::vip(conflict.vip));
-            conditions.push(condition!(about, Severity::Warning, summary, detail, vip = %conflict.vip, mac = %conflict.mac));
+            let condition = condition!(about, Severity::Warning, summary, detail, vip = %conflict.vip, mac = %conflict.mac);
+            conditions.push(match (conflict.code(), conflict.claimant) {
+                (Code::SplitBrain, Claimant::Member(peer)) => condition.with_peer(peer),
+                _ => condition,
+            });
         }
         self.claimants = conflicts.iter().map(|conflict| (conflict.mac, conflict.claimant)).collect();
         conditions
@@ -109,6 +113,7 @@ pub(super) fn split(
         );
         let about = (Code::SplitBrain, Subject::member(member.0));
         condition!(about, Severity::Warning, "one side of a partition has ceded its addresses", detail, %vip, %member)
+            .with_peer(member)
             .raise_after(SPLIT_DELAY)
     };
     effects.into_iter().map(condition).collect()

@@ -83,14 +83,9 @@ fn follows_from(scope: Scope, code: Code, problem: &ClusterProblem) -> bool {
         Scope::Member(_) if matches!(code, Code::NoNextHop | Code::SeedSilent | Code::SiteUnreachable) => {
             true
         }
-        // When two members advertise one VIP, the problem's subject is that VIP, and only its sentence names the peer.
-        Scope::Member(id)
-            if code == Code::SplitBrain && problem.detail.starts_with(&format!("member {id} ")) =>
-        {
-            true
-        }
         Scope::Member(id) => {
-            is_unreachability && (problem.subject.member == Some(id) || problem.seen_by.contains(&id))
+            let is_named = problem.subject.member == Some(id) || problem.peer == Some(id);
+            is_unreachability && (is_named || problem.seen_by.contains(&id))
         }
         Scope::Backend(address) => code == Code::BackendUnhealthy && backend_of(problem) == Some(address),
         Scope::Loss => is_instability,
@@ -159,9 +154,10 @@ mod tests {
                 seen_by: vec![1],
                 subject,
                 since_ms: 0,
-                detail: "member 2 with MAC address 02:00:00:00:00:02 also advertises a VIP".to_owned(),
+                detail: String::new(),
                 remedy: String::new(),
                 unreachable_site: None,
+                peer: (code == Code::SplitBrain).then_some(2),
             };
             let now = start + Duration::from_secs(seconds);
             assert_eq!(

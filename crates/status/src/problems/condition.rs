@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use phalanx_admin::{Code, ProblemSeverity, Subject};
+use phalanx_flow::MemberId;
 
 /// Creates a [`Condition`]: `condition!(about, severity, summary, detail, fields…)`.
 ///
@@ -92,6 +93,7 @@ pub struct Condition {
     pub summary: &'static str,
     /// The cause and the remedy, as a sentence.
     pub detail: String,
+    pub(super) peer: Option<MemberId>,
     pub(super) raise_after: Duration,
     pub(super) clear_after: Duration,
     pub(super) log: Log,
@@ -115,6 +117,7 @@ impl Condition {
             severity,
             summary,
             detail,
+            peer: None,
             raise_after: definition.raise_after,
             clear_after: definition.clear_after,
             log,
@@ -136,6 +139,11 @@ impl Condition {
     /// Replaces the code's `clear_after`.
     pub fn clear_after(self, clear_after: Duration) -> Self {
         Self { clear_after, ..self }
+    }
+
+    /// Names the member on the other side of a partition.
+    pub fn with_peer(self, peer: MemberId) -> Self {
+        Self { peer: Some(peer), ..self }
     }
 
     /// Keeps changes of the detail out of the log and the events. The list still shows the latest.

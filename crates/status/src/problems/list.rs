@@ -55,6 +55,7 @@ mod tests {
             detail: detail.to_owned(),
             remedy: String::new(),
             unreachable_site: None,
+            peer: None,
         }
     }
 

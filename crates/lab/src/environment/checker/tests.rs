@@ -21,6 +21,7 @@ fn violations(failures: &[(u64, u64)], members: &[&[Listed]]) -> Vec<String> {
         detail: "hand-offs to member 2 are blocked".to_owned(),
         remedy: String::new(),
         unreachable_site: None,
+        peer: None,
     };
     let sample = |listed: &[Listed], second| Sample {
         at: at(second),

@@ -8,12 +8,15 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::event_report::{EventReport, millis, share};
+use super::limits::Limit;
 use super::traffic::{Second, Window, percentile};
 
 /// The report lists at most this many broken connections. A negative control breaks hundreds.
 const MAX_LISTED: usize = 200;
 /// The first steps change the backends. No connection deviates from its hashed backend before they are done.
 const OPENING_STEPS: usize = 3;
+/// One connection in this many may break by a documented limit. More would mean that the limits are not rare.
+const ONE_BREAK_IN: u64 = 50_000;
 
 /// The measurements of one cluster change, recorded during a chaos run.
 #[derive(Clone, Debug, Default)]
@@ -57,7 +60,7 @@ pub struct StallSecond {
 }
 
 /// A connection that broke during a chaos run.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct BrokenReport {
     /// The connection's ID.
     pub id: u64,
@@ -71,6 +74,34 @@ pub struct BrokenReport {
     pub cause: String,
     /// The most recent change before the connection broke.
     pub during: String,
+    /// The drawn service, or `None` for the first service.
+    pub service: Option<String>,
+    /// When the connection broke, in seconds since all long-lived connections were open.
+    pub at_s: f64,
+    /// The connection's age at that time, in seconds.
+    pub age_s: f64,
+    /// The time until its connect succeeded or failed, in seconds.
+    pub handshake_s: f64,
+    /// The faults that were in force during its handshake or its last wait.
+    pub faults: Vec<String>,
+    /// The documented limit that explains it, if any.
+    pub limit: Option<Limit>,
+}
+
+impl BrokenReport {
+    /// Returns the facts about the connection, and its limit.
+    pub(crate) fn explanation(&self) -> String {
+        let Self { at_s, age_s, handshake_s, .. } = self;
+        let service = self.service.as_ref().map(|name| format!("service {name}, ")).unwrap_or_default();
+        let faults = if self.faults.is_empty() { "none".to_owned() } else { self.faults.join(" + ") };
+        let verdict = match self.limit {
+            Some(limit) => format!("limit {} (docs/{})", limit.name(), limit.section()),
+            None => "UNEXPLAINED".to_owned(),
+        };
+        format!(
+            "{service}at {at_s:.3} s, age {age_s:.3} s, handshake {handshake_s:.3} s, faults: {faults}; {verdict}"
+        )
+    }
 }
 
 /// The aggregated measurements of all cluster changes of one kind in a chaos run.
@@ -118,8 +149,12 @@ pub struct ChaosReport {
     pub least_deviating_share: Option<f64>,
     /// The results by kind of cluster change.
     pub kinds: Vec<KindReport>,
-    /// The connections that broke, at most 200 of them.
+    /// The connections that broke, at most 200 of them, the unexplained ones first.
     pub broken: Vec<BrokenReport>,
+    /// The number of broken connections that a documented limit explains.
+    pub explained: u64,
+    /// The number of broken connections that no documented limit explains.
+    pub unexplained: u64,
     /// The state of the cluster, sampled four times per second.
     pub samples: Vec<Sample>,
     /// The connection stalls over the time of the run.
@@ -139,7 +174,9 @@ impl ChaosReport {
         time: (Vec<Sample>, Vec<Second>, f64),
         totals: [u64; 2],
     ) -> Self {
-        broken.sort_by_key(|broken| broken.id);
+        let explained = broken.iter().filter(|broken| broken.limit.is_some()).count() as u64;
+        let unexplained = broken.len() as u64 - explained;
+        broken.sort_by_key(|broken| (broken.limit.is_some(), broken.id));
         broken.truncate(MAX_LISTED);
         let deviating =
             notes.iter().skip(OPENING_STEPS).filter_map(|note| events.get(note.window)?.deviating_share);
@@ -175,9 +212,16 @@ impl ChaosReport {
             least_deviating_share,
             kinds,
             broken,
+            explained,
+            unexplained,
             samples,
             stalls: stalls.collect(),
         }
+    }
+
+    /// Returns the number of connections that may break by a documented limit, of `attempted` ones.
+    pub const fn allowed(attempted: u64) -> u64 {
+        attempted / ONE_BREAK_IN
     }
 }
 
@@ -257,6 +301,7 @@ impl fmt::Display for ChaosReport {
                 broken.during,
                 broken.cause
             )?;
+            writeln!(f, "    {}", broken.explanation())?;
         }
         Ok(())
     }
@@ -309,6 +354,19 @@ mod tests {
     }
 
     #[test]
+    fn unexplained_connection_is_counted_and_listed_among_many_explained_ones() {
+        let one = |id| BrokenReport {
+            id,
+            limit: (id != 250).then_some(Limit::PartitionMerge),
+            ..Default::default()
+        };
+        let broken = (0..300).map(one).collect();
+        let report = ChaosReport::new(5, Vec::new(), &[], &[], broken, Default::default(), [0, 0]);
+        assert_eq!((report.explained, report.unexplained), (299, 1));
+        assert_eq!((report.broken.len(), report.broken[0].id), (MAX_LISTED, 250));
+    }
+
+    #[test]
     fn broken_connection_is_listed_with_details() {
         let broken = BrokenReport {
             id: 17,
@@ -317,8 +375,18 @@ mod tests {
             backend: Some(3),
             cause: "client: connection reset".to_owned(),
             during: "pause 2 for 3s".to_owned(),
+            service: Some("tcp-gue".to_owned()),
+            at_s: 12.5,
+            age_s: 0.4,
+            handshake_s: 0.001,
+            faults: vec!["add backend 4".to_owned(), "pause 2 for 3s".to_owned()],
+            limit: Some(Limit::YoungConnection),
         };
         let report = ChaosReport { broken: vec![broken], ..ChaosReport::default() };
+        let explanation = "service tcp-gue, at 12.500 s, age 0.400 s, handshake 0.001 s, faults: add backend 4 + pause 2 \
+                           for 3s; limit young_connection (docs/reference/limits.md#young-connections)";
+        assert!(report.to_string().contains(explanation), "{report}");
+        assert_eq!(serde_json::to_value(&report).unwrap()["broken"][0]["limit"], "young_connection");
         let line = "broken: connection 17 (half-closed, 198.18.0.2:4711, backend 3) after pause 2 for 3s: client: connection reset";
         assert!(report.to_string().contains(line), "{report}");
     }

@@ -144,7 +144,8 @@ pub struct LabArgs {
     scenario: Option<PathBuf>,
     #[command(flatten)]
     events: ScenarioArgs,
-    /// Apply random changes from this seed, one or two at a time, within the limits that Phalanx guarantees to survive.
+    /// Apply random changes from this seed, one or two at a time. Fail if a connection breaks that no documented limit
+    /// explains, or if more than 1 in 50,000 break.
     #[arg(long, value_name = "SEED", conflicts_with_all = ["scenario", "no_events", "direct", "upgrade_from", "ScenarioArgs"])]
     chaos: Option<u64>,
     /// With --chaos, draw the network and further services from the seed: each method, each way to balance, a service on
@@ -361,7 +362,7 @@ fn needs_initial_check(events: &[Event]) -> bool {
 pub struct Outcome {
     /// The lab's report, as it is printed.
     pub text: String,
-    /// True if no problem occurred, the run was not interrupted, and no connection broke except by a fault of the environment.
+    /// True if the run [has passed](crate::Report::has_passed).
     pub is_good: bool,
 }
 
@@ -380,9 +381,7 @@ pub fn command(args: &LabArgs) -> Result<Outcome> {
     } else {
         report.to_string()
     };
-    let may_break = report.problem_check.as_ref().is_some_and(|check| !check.faults.is_empty());
-    let is_good = (report.broken == 0 || may_break) && report.problems.is_empty() && !report.interrupted;
-    Ok(Outcome { text: text + "\n", is_good })
+    Ok(Outcome { text: text + "\n", is_good: report.has_passed() })
 }
 
 /// Returns why a user namespace is not enough for this run, and what to do instead.

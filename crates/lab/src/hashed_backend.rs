@@ -125,6 +125,7 @@ mod tests {
                     source,
                     backend: before.backend_of(source),
                     since: std::time::Instant::now(),
+                    connected: std::time::Instant::now(),
                 }
             })
             .collect();

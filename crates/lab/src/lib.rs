@@ -30,6 +30,7 @@ mod failover_report;
 pub mod fault_injection;
 mod frr;
 pub mod hashed_backend;
+pub mod limits;
 pub mod member;
 pub mod metrics;
 pub mod netns;

@@ -127,8 +127,8 @@ struct Target {
     interest: Interest,
     counters: Counters,
     scraped: Option<Instant>,
-    /// The backends that were unhealthy in some service at the last scrape.
-    unhealthy: BTreeSet<String>,
+    /// The backends that were unhealthy at the last scrape, by service.
+    unhealthy: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// Polls all members on a separate thread, so that a paused member does not block the lab.
@@ -151,7 +151,7 @@ impl Scraper {
                 interest: Interest::Nothing,
                 counters: Counters::default(),
                 scraped: None,
-                unhealthy: BTreeSet::new(),
+                unhealthy: BTreeMap::new(),
             })
             .collect();
         let targets = Arc::new(Mutex::new(targets));
@@ -217,10 +217,15 @@ impl Scraper {
             for (name, value) in samples(&text) {
                 targets[index].counters.handle_sample(name, value);
             }
-            targets[index].unhealthy = samples(&text)
-                .filter(|(name, healthy)| name.starts_with("phalanx_backend_healthy{") && *healthy < 1.0)
-                .filter_map(|(name, _)| label(name, "backend").map(str::to_owned))
-                .collect();
+            let unhealthy = &mut targets[index].unhealthy;
+            unhealthy.clear();
+            let failed = samples(&text)
+                .filter(|(name, healthy)| name.starts_with("phalanx_backend_healthy{") && *healthy < 1.0);
+            for (service, backend) in
+                failed.filter_map(|(name, _)| label(name, "service").zip(label(name, "backend")))
+            {
+                unhealthy.entry(service.to_owned()).or_default().insert(backend.to_owned());
+            }
         }
     }
 
@@ -241,6 +246,11 @@ impl Scraper {
 
     /// Returns the backends that the member at `index` reports as unhealthy, or `None` if it is not ready.
     pub fn unhealthy_backends(&self, index: usize) -> Option<BTreeSet<String>> {
+        Some(self.unhealthy_by_service(index)?.into_values().flatten().collect())
+    }
+
+    /// Like [`Self::unhealthy_backends`], by the name of the service.
+    pub(crate) fn unhealthy_by_service(&self, index: usize) -> Option<BTreeMap<String, BTreeSet<String>>> {
         let target = &self.targets()[index];
         (target.interest == Interest::Counters).then(|| target.unhealthy.clone())
     }

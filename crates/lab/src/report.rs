@@ -94,6 +94,16 @@ pub struct Report {
 }
 
 impl Report {
+    /// Returns true if the run has passed: it was complete, had no problem, and broke no connection. A fault of the
+    /// environment may break any number, and chaos a few that documented limits explain.
+    pub fn has_passed(&self) -> bool {
+        let has_environment_faults =
+            self.problem_check.as_ref().is_some_and(|check| !check.faults.is_empty());
+        let explained = self.chaos.as_ref().map_or(0, |chaos| chaos.explained);
+        let is_within_limits = self.broken <= explained.min(ChaosReport::allowed(self.attempted));
+        (is_within_limits || has_environment_faults) && self.problems.is_empty() && !self.interrupted
+    }
+
     /// Returns the average number of times that a client packet crossed between sites.
     pub fn crossings(&self) -> Option<f64> {
         let forwarded = ["hit", "new", "cache_hit", "recovered"].map(|verdict| self.verdicts.get(verdict));
@@ -202,6 +212,11 @@ impl fmt::Display for Report {
         for (cause, count) in &self.broken_causes {
             writeln!(f, "    {count} x {cause}")?;
         }
+        if let Some(ChaosReport { explained, unexplained, .. }) = &self.chaos {
+            let allowed = ChaosReport::allowed(self.attempted);
+            writeln!(f, "explained by a limit:  {explained}, of {allowed} allowed")?;
+            writeln!(f, "unexplained:           {unexplained}")?;
+        }
         write!(f, "connections broken:    {}", self.broken)
     }
 }
@@ -212,6 +227,27 @@ mod tests {
 
     use super::*;
     use crate::traffic::Window;
+
+    #[test]
+    fn chaos_passes_only_with_few_breaks_that_are_all_explained() {
+        for (attempted, explained, unexplained, has_passed) in [
+            (100, 0, 0, true),
+            (1_000_000, 0, 1, false),
+            (1_000_000, 3, 1, false),
+            (49_999, 1, 0, false),
+            (50_000, 1, 0, true),
+            (269_000, 5, 0, true),
+            (269_000, 6, 0, false),
+        ] {
+            let chaos = Some(ChaosReport { explained, unexplained, ..ChaosReport::default() });
+            let report = Report { attempted, broken: explained + unexplained, chaos, ..Report::default() };
+            assert_eq!(report.has_passed(), has_passed, "{explained} and {unexplained} of {attempted}");
+            assert!(!Report { problems: vec![String::new()], ..report.clone() }.has_passed());
+            assert!(!Report { interrupted: true, ..report }.has_passed());
+        }
+        let scripted = Report { attempted: 1_000_000, broken: 1, ..Report::default() };
+        assert!(!scripted.has_passed(), "only chaos may break a connection");
+    }
 
     #[test]
     fn report_ends_with_the_broken_count() {

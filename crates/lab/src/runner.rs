@@ -15,6 +15,7 @@ use super::action::Action;
 use super::affinity::BackendChanges;
 use super::bird::{self, Birds};
 use super::bpffs::Pins;
+use super::draw::DrawnService;
 use super::member::{BackendLine, Member, write_key};
 use super::metrics::{Interest, Scraper};
 use super::network::{World, WorldOptions, client_address, next_hops};
@@ -22,7 +23,7 @@ use super::report::EventReport;
 use super::router::Routers;
 use super::services::{Services, nat_port};
 use super::topology::GUE_PORT;
-use super::traffic::{Counts, Traffic};
+use super::traffic::{Broken, Counts, Traffic};
 use super::{LabOptions, frr, privilege};
 
 use decapsulator::Decapsulator;
@@ -42,6 +43,7 @@ mod deviating_connections;
 mod drawn;
 mod environment;
 mod fabric;
+mod limits;
 mod mistakes;
 mod progress;
 mod run;
@@ -109,6 +111,7 @@ pub struct Lab {
     unhealthy: BTreeSet<String>,
     backend_changes: BackendChanges,
     chaos: chaos::State,
+    facts: limits::State,
     drawn: drawn::State,
     environment: environment::State,
     problems: Vec<String>,
@@ -121,6 +124,8 @@ pub struct Lab {
     /// The broken connections that have already been printed, by service and ID.
     printed_broken: HashSet<(SocketAddr, u64)>,
     explain_requests: Vec<broken_connections::ExplainRequest>,
+    /// The printed connections of a chaos run whose limit has not been printed yet.
+    unjudged: Vec<(Option<DrawnService>, Broken)>,
 }
 
 impl Lab {
@@ -250,6 +255,7 @@ impl Lab {
             unhealthy: BTreeSet::new(),
             backend_changes: BackendChanges::default(),
             chaos: chaos::State::default(),
+            facts: limits::State::default(),
             drawn: drawn::State::default(),
             environment: environment::State::default(),
             problems: Vec::new(),
@@ -261,6 +267,7 @@ impl Lab {
             last_event: String::new(),
             printed_broken: HashSet::new(),
             explain_requests: Vec::new(),
+            unjudged: Vec::new(),
             options,
         };
         lab.backends = (1..=lab.options.backends).map(|number| lab.backend_line(number)).collect();

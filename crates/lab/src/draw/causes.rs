@@ -8,14 +8,13 @@ use phalanx_admin::{ClusterProblem, Code};
 use phalanx_forwarder::BackendKey;
 
 use crate::environment::CLEARED_WITHIN;
+use crate::limits::MERGE;
 use crate::traffic::Broken;
 
 /// The time in which a member rejoins, or a backend passes its checks again.
 const RECOVERY: Duration = Duration::from_secs(15);
 /// The time around a member's stop in which a client can connect to its server, and get no banner.
 const UNDETECTED: Duration = Duration::from_secs(3);
-/// The time after a partition in which both sides may take connections (docs/on-call/limits.md).
-const MERGE: Duration = Duration::from_secs(1);
 
 /// A part of the lab that chaos disturbs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

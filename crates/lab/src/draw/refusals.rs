@@ -2,6 +2,8 @@
 
 use std::io;
 use std::net::TcpListener;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -17,6 +19,7 @@ const TURN: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Refusals {
     running: mpsc::Sender<()>,
+    is_refusing: Arc<AtomicBool>,
     thread: JoinHandle<io::Result<()>>,
 }
 
@@ -25,6 +28,8 @@ impl Refusals {
         let listeners = listeners.iter().map(|(_, listener)| listener.try_clone());
         let listeners: Vec<TcpListener> = listeners.collect::<io::Result<_>>()?;
         let (running, stopped) = mpsc::channel();
+        let is_refusing = Arc::new(AtomicBool::new(false));
+        let flag = Arc::clone(&is_refusing);
         let thread = thread::Builder::new().name("refusals".to_owned()).spawn(move || {
             for listener in listeners.iter().map(SockRef::from).collect::<Vec<_>>().iter().cycle() {
                 if stopped.recv_timeout(PAUSE) != Err(RecvTimeoutError::Timeout) {
@@ -32,12 +37,18 @@ impl Refusals {
                 }
                 // The kernel now refuses SYNs from the network. Closing the listener would also reset its queue.
                 listener.bind_device(Some(b"lo"))?;
+                flag.store(true, Ordering::Relaxed);
                 thread::sleep(TURN);
                 listener.bind_device(None)?;
+                flag.store(false, Ordering::Relaxed);
             }
             Ok(())
         })?;
-        Ok(Self { running, thread })
+        Ok(Self { running, is_refusing, thread })
+    }
+
+    pub(crate) fn is_refusing(&self) -> bool {
+        self.is_refusing.load(Ordering::Relaxed)
     }
 
     /// Ends the turns, and returns the error that has ended them earlier, if any.

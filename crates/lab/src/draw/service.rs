@@ -65,7 +65,7 @@ impl DrawnService {
     }
 
     /// Returns the way to balance after a number of changes.
-    pub(super) fn balance(&self, options: &LabOptions, changes: u32) -> &'static str {
+    pub(crate) fn balance(&self, options: &LabOptions, changes: u32) -> &'static str {
         let is_allowed = |lines: &&str| !(options.has_owners_at_entry() && lines.contains(LEAST_CONNECTIONS));
         let mut allowed = BALANCES.into_iter().filter(is_allowed).cycle();
         allowed.nth((self.first_balance + changes) as usize).unwrap_or_default()

@@ -17,6 +17,9 @@ const MAX_LISTED: usize = 20;
 /// The member queries the other members, and waits for any that are dead.
 const EXPLAINED_WITHIN: Duration = Duration::from_secs(5);
 
+/// The lab names a connection's limit this long after it broke, when it has sampled the members' verdicts of that time.
+const JUDGED_AFTER: Duration = Duration::from_secs(2);
+
 /// An explain request to one member. It runs on a thread so that the main loop continues, and returns a line to print.
 pub(super) type ExplainRequest = JoinHandle<String>;
 
@@ -30,16 +33,26 @@ impl Lab {
         {
             self.print_explanation(request_thread);
         }
+        let due: Vec<_> =
+            self.unjudged.extract_if(.., |(_, broken)| broken.at.elapsed() >= JUDGED_AFTER).collect();
+        for (service, broken) in due {
+            let judged = self.judge(service, &broken);
+            self.print_progress(&format!("  connection {}: {}", broken.id, judged.explanation()));
+        }
         if !self.options.progress || self.printed_broken.len() >= MAX_LISTED {
             return;
         }
         let printed = self.printed_broken.iter().filter(|(target, _)| *target == self.world.target()).count();
         let first = self.traffic.iter().filter(|traffic| traffic.ledger().counts().broken > printed as u64);
-        let first = first.flat_map(|traffic| traffic.ledger().broken()).map(|it| (self.world.target(), it));
-        let drawn = self.drawn.broken().map(|(service, it)| (service.target(self.options.ipv6), it));
-        for (target, broken) in first.chain(drawn).collect::<Vec<_>>() {
+        let first = first.flat_map(|traffic| traffic.ledger().broken()).map(|it| (None, it));
+        let drawn = self.drawn.broken().map(|(service, it)| (Some(service), it));
+        for (service, broken) in first.chain(drawn).collect::<Vec<_>>() {
+            let target = service.map_or(self.world.target(), |service| service.target(self.options.ipv6));
             if self.printed_broken.len() < MAX_LISTED && self.printed_broken.insert((target, broken.id)) {
                 self.explain(target, &broken);
+                if self.options.chaos.is_some() {
+                    self.unjudged.push((service, broken));
+                }
             }
         }
     }

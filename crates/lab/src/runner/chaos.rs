@@ -101,9 +101,11 @@ impl Lab {
         });
         self.last_event = what;
         for action in &step.actions {
+            let begun = Instant::now();
             if let Err(error) = self.carry_out(*action) {
                 self.problems.push(format!("cannot {action}: {error:#}"));
             }
+            self.facts.timeline.note_fault(*action, begun..Instant::now());
             if is_backend_change(*action) {
                 self.run_for(BACKENDS_FIRST)?;
             }
@@ -160,6 +162,7 @@ impl Lab {
                             if let Some(note) = self.chaos.notes.last_mut() {
                                 note.protected_after_s = Some(since.duration_since(begun).as_secs_f64());
                             }
+                            self.facts.timeline.note_settled(Instant::now());
                             self.last_event = self.last_change().to_owned();
                             return Ok(true);
                         }
@@ -256,6 +259,7 @@ impl Lab {
             return Ok(());
         }
         self.chaos.sampled = Some(now);
+        self.sample_facts(now);
         let unprotected: f64 = (0..self.members.len())
             .filter(|index| self.scraper.is_ready(*index))
             .filter_map(|index| self.scraper.value(index, "phalanx_unprotected_flows"))
@@ -332,20 +336,17 @@ impl Lab {
         let windows = ledger.windows();
         let totals =
             [self.total("phalanx_handoffs_total{direction=\"out\"}"), self.total("phalanx_recovered_total")];
-        let broken = ledger.broken_by_window().into_iter().map(|(window, broken)| BrokenReport {
-            id: broken.id,
-            kind: broken.live.map(|live| live.kind.name().to_owned()),
-            source: broken.live.map(|live| live.source),
-            backend: broken.backend,
-            cause: broken.cause,
+        let first = ledger.broken_by_window().into_iter().map(|(window, broken)| BrokenReport {
             during: self.windows.get(window).map(|window| window.what.clone()).unwrap_or_default(),
+            ..self.judge(None, &broken)
         });
+        let drawn = self.drawn.broken().map(|(service, broken)| self.judge(Some(service), &broken));
         ChaosReport::new(
             seed,
             book.notes,
             &self.windows,
             &windows,
-            broken.collect(),
+            first.chain(drawn).collect(),
             (book.samples, ledger.seconds(), opened_before_s),
             totals,
         )

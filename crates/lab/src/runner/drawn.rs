@@ -60,6 +60,11 @@ impl State {
         self.broken.iter().cloned()
     }
 
+    /// Returns true while a server of the service with source NAT refuses connections.
+    pub(super) fn is_refusing(&self) -> bool {
+        self.refusals.as_ref().is_some_and(Refusals::is_refusing)
+    }
+
     fn collect_failures(&mut self) {
         let known = |port| self.failed.range((port, 0)..=(port, u64::MAX)).count() as u64;
         let grown =

@@ -102,12 +102,17 @@ async fn connection(
     ledger: Arc<Ledger>,
     stop: watch::Receiver<bool>,
 ) {
-    let mut progress = Progress { id, backend: None, waiting_since: Instant::now(), ledger: &ledger };
+    let mut progress =
+        Progress { id, backend: None, error: None, waiting_since: Instant::now(), ledger: &ledger };
     match converse(id, kind, &options, &mut progress, stop).await {
         Ok(()) => ledger.note_completed(id),
         Err(cause) => {
             let since = progress.waiting_since.into_std();
-            let broken = Broken { since: Some(since), ..Broken::new(id, cause, false, progress.backend) };
+            let broken = Broken {
+                since: Some(since),
+                error: progress.error,
+                ..Broken::new(id, cause, false, progress.backend)
+            };
             ledger.note_broken(broken);
         }
     }
@@ -116,6 +121,7 @@ async fn connection(
 struct Progress<'a> {
     id: u64,
     backend: Option<u32>,
+    error: Option<io::ErrorKind>,
     /// The start of the current wait. A failure is attributed to this time.
     waiting_since: Instant,
     ledger: &'a Ledger,
@@ -141,9 +147,21 @@ impl Progress<'_> {
         self.ledger.note_gap(self.id, (start + expected).into_std(), gap);
         match result {
             Ok(Ok(value)) => Ok(value),
-            Ok(Err(error)) => Err(describe(what, &error)),
-            Err(_) => Err(format!("{what}: no progress for {} s", NO_PROGRESS.as_secs())),
+            Ok(Err(error)) => Err(self.fail(what, &error)),
+            Err(_) => Err(self.time_out(&format!("{what}: no progress"))),
         }
+    }
+
+    /// Records a socket's error, and returns its description.
+    fn fail(&mut self, what: &str, error: &io::Error) -> String {
+        self.error = Some(error.kind());
+        describe(what, error)
+    }
+
+    /// Records a wait of [`NO_PROGRESS`], and returns its description.
+    fn time_out(&mut self, what: &str) -> String {
+        self.error = Some(io::ErrorKind::TimedOut);
+        format!("{what} for {} s", NO_PROGRESS.as_secs())
     }
 }
 
@@ -160,8 +178,8 @@ async fn converse(
     let start = Instant::now();
     let mut stream = match timeout(NO_PROGRESS, connect(id, options)).await {
         Ok(Ok(stream)) => stream,
-        Ok(Err(error)) => return Err(describe("connect", &error)),
-        Err(_) => return Err(format!("connect: no response for {} s", NO_PROGRESS.as_secs())),
+        Ok(Err(error)) => return Err(progress.fail("connect", &error)),
+        Err(_) => return Err(progress.time_out("connect: no response")),
     };
     let source: SocketAddr = stream.local_addr().map_err(|error| describe("connect", &error))?;
     ledger.note_opened(id, kind, source, start.into_std(), start.elapsed());
@@ -240,7 +258,7 @@ async fn converse(
         }
     }
     // Close our side and wait for the server's FIN, which confirms that no data is outstanding.
-    stream.shutdown().await.map_err(|error| describe("client", &error))?;
+    stream.shutdown().await.map_err(|error| progress.fail("client", &error))?;
     expect_end(stream, Duration::ZERO, progress).await
 }
 

@@ -1,6 +1,7 @@
 //! Records the outcome and timing of every connection.
 
 use std::collections::HashMap;
+use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -53,6 +54,8 @@ pub struct Broken {
     pub id: u64,
     /// A short description of why the connection broke. Reports group connections by this text.
     pub cause: String,
+    /// The error of the client's TCP socket, or `TimedOut` if it made no progress. Any other failure has `None`.
+    pub error: Option<ErrorKind>,
     /// True if the server detected the failure, and false if the client did.
     pub by_server: bool,
     /// The backend that serves the connection, if known.
@@ -68,7 +71,7 @@ pub struct Broken {
 impl Broken {
     /// Describes a failure of connection `id` that was detected just now.
     pub fn new(id: u64, cause: String, by_server: bool, backend: Option<u32>) -> Self {
-        Self { id, cause, by_server, backend, since: None, at: Instant::now(), live: None }
+        Self { id, cause, error: None, by_server, backend, since: None, at: Instant::now(), live: None }
     }
 }
 
@@ -83,6 +86,8 @@ pub struct Live {
     pub backend: Option<u32>,
     /// The time at which the client began to connect.
     pub since: Instant,
+    /// The time at which the handshake completed.
+    pub connected: Instant,
 }
 
 /// The backend that a new connection reached.
@@ -232,7 +237,7 @@ impl Ledger {
         let mut state = self.state();
         state.opened += 1;
         state.failures.extend((took >= FAILURE).then(|| start..start + took));
-        state.live.insert(id, Live { kind, source, backend: None, since: start });
+        state.live.insert(id, Live { kind, source, backend: None, since: start, connected: start + took });
         let window = state.window_of(start, took);
         if let Some(connects) = state.connects.get_mut(window) {
             connects.push(took);

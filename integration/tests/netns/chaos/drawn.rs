@@ -49,6 +49,9 @@ fn clients_are_refused_without_retries() {
     let report = run(options);
     let broken = report.drawn_services.iter().filter(|service| service.broken > 0);
     assert!(broken.map(|service| &service.name).eq(["tcp-snat"]), "{:?}", report.drawn_services);
+    assert!(!report.has_passed());
+    let chaos = report.chaos.expect("a report of chaos");
+    assert_eq!(chaos.explained + chaos.unexplained, report.broken);
 }
 
 /// The members' links have no room for hand-offs, which chaos has not caused.

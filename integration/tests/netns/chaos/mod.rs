@@ -97,5 +97,9 @@ fn chaos_with_affinity_breaks_nothing() {
 
 #[test]
 fn chaos_breaks_connections_without_replication() {
-    lossy(without_replication(chaos(Topology::Lan)));
+    let report = lossy(without_replication(chaos(Topology::Lan)));
+    assert!(!report.has_passed());
+    let chaos = report.chaos.expect("a report of chaos");
+    assert_eq!(chaos.explained + chaos.unexplained, report.broken);
+    assert!(chaos.unexplained > 10 * chaos.explained, "limits explain too much:\n{chaos}");
 }

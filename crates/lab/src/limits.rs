@@ -1,0 +1,304 @@
+//! Decides which documented limit explains a connection that broke in a chaos run.
+//!
+//! The decision uses only recorded facts: the connection's times, the faults in force, and the members' verdicts on the
+//! backends' health. Every limit needs two faults that overlap, except the one that the manual states for a partition.
+
+use std::io::ErrorKind;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use serde::{Serialize, Serializer};
+
+use crate::action::Action;
+use crate::chaos::is_backend_change;
+use crate::services::ServiceChange;
+
+mod timeline;
+
+use timeline::Fault;
+pub(crate) use timeline::{Observation, Timeline};
+
+/// The time after its handshake in which the backup may lack a connection's record, without the link's delay.
+const YOUNG: Duration = Duration::from_millis(100);
+/// A handshake this long has repeated its SYN. The initial retransmission timeout is 1 s (RFC 6298 §2.1).
+const REPEATED_SYN: Duration = Duration::from_millis(900);
+/// The time in which all members apply a change of the backends. The longest takes three checks, a second apart.
+const BACKENDS_CONVERGE: Duration = Duration::from_secs(4);
+/// The time after a partition in which both sides may take connections.
+pub(crate) const MERGE: Duration = Duration::from_secs(1);
+/// The time after a suspicion in which members hash unknown connections by the previous backend table.
+const PREVIOUS_TABLE: Duration = Duration::from_secs(10);
+
+/// A limit of the promise that no connection breaks, as the manual states it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Limit {
+    /// A member was lost before it had replicated the connection, and the others hash to another backend.
+    YoungConnection,
+    /// With least connections, a member was lost just after a handshake with a repeated SYN.
+    RepeatedSyn,
+    /// A SYN-ACK was lost as its backend's health changed, so two backends answered.
+    TwoBackendsAnswer,
+    /// With source NAT, a backend refused the SYN while the connection's owner changed.
+    RefusalDuringHandover,
+    /// The connection opened before the two sides of a partition had merged.
+    PartitionMerge,
+    /// The connection opened while the owners changed, after a suspicion and a change of the backends.
+    HandshakeOvertakesReplication,
+}
+
+impl Limit {
+    /// All limits, in the order in which they are tried.
+    pub const ALL: [Self; 6] = [
+        Self::RefusalDuringHandover,
+        Self::YoungConnection,
+        Self::RepeatedSyn,
+        Self::TwoBackendsAnswer,
+        Self::PartitionMerge,
+        Self::HandshakeOvertakesReplication,
+    ];
+
+    /// The limit's name in reports.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::YoungConnection => "young_connection",
+            Self::RepeatedSyn => "repeated_syn",
+            Self::TwoBackendsAnswer => "two_backends_answer",
+            Self::RefusalDuringHandover => "refusal_during_handover",
+            Self::PartitionMerge => "partition_merge",
+            Self::HandshakeOvertakesReplication => "handshake_overtakes_replication",
+        }
+    }
+
+    /// The section of the manual that states the limit, relative to `docs/`.
+    pub const fn section(self) -> &'static str {
+        match self {
+            Self::YoungConnection => "reference/limits.md#young-connections",
+            Self::RepeatedSyn => "reference/limits.md#least-connections",
+            Self::TwoBackendsAnswer => "reference/failed-backends.md#new-connections",
+            Self::RefusalDuringHandover => "reference/nat.md#what-is-not-retried",
+            Self::PartitionMerge => "on-call/limits.md#what-can-break-connections",
+            Self::HandshakeOvertakesReplication => {
+                "contributing/design/decision.md#a-handshake-overtakes-replication"
+            }
+        }
+    }
+}
+
+impl Serialize for Limit {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.name())
+    }
+}
+
+/// A broken connection, as its client saw it.
+#[derive(Clone, Debug)]
+pub(crate) struct Connection {
+    /// From the first SYN until the connect succeeded or failed.
+    pub(crate) handshake: Range<Instant>,
+    pub(crate) stage: Stage,
+    pub(crate) broke_at: Instant,
+    /// The socket's error, or `None` if the data was wrong.
+    pub(crate) error: Option<ErrorKind>,
+}
+
+/// How far a connection got before it broke.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stage {
+    Connecting,
+    /// The handshake has completed, but the client has received no data.
+    Connected,
+    /// The client has received data.
+    Served,
+}
+
+/// The settings that decide which limits apply to a connection.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Service {
+    pub(crate) port: u16,
+    pub(crate) has_source_nat: bool,
+    pub(crate) has_least_connections: bool,
+    pub(crate) is_on_members: bool,
+    /// The longest one-way delay between an owner and its backup.
+    pub(crate) link_delay: Duration,
+    /// The longest partition that the members' profile tolerates.
+    pub(crate) tolerated_partition: Duration,
+}
+
+/// Returns the limit that explains a broken connection, or `None` if Phalanx has broken its promise.
+pub(crate) fn explain(connection: &Connection, service: Service, timeline: &Timeline) -> Option<Limit> {
+    // No limit excuses wrong data.
+    let error = connection.error?;
+    let case = Case { connection, error, service, timeline };
+    Limit::ALL.into_iter().find(|limit| match limit {
+        Limit::YoungConnection => case.is_young_connection(),
+        Limit::RepeatedSyn => case.is_repeated_syn(),
+        Limit::TwoBackendsAnswer => case.is_answered_by_two_backends(),
+        Limit::RefusalDuringHandover => case.is_refused_during_handover(),
+        Limit::PartitionMerge => case.is_opened_before_merge(),
+        Limit::HandshakeOvertakesReplication => case.overtakes_replication(),
+    })
+}
+
+struct Case<'a> {
+    connection: &'a Connection,
+    error: ErrorKind,
+    service: Service,
+    timeline: &'a Timeline,
+}
+
+impl Case<'_> {
+    fn is_young_connection(&self) -> bool {
+        let Connection { handshake, broke_at, .. } = self.connection;
+        let disagreed = |loss: &Fault| {
+            lost_member(loss.action)
+                .is_some_and(|member| self.disagreed(member, &(loss.applied.start..loss.applied.start)))
+        };
+        let backends_changed = self.backends_changed(&(handshake.start..*broke_at));
+        self.reached_wrong_backend()
+            && self.losses_while_young(handshake.start).any(|loss| backends_changed || disagreed(loss))
+    }
+
+    fn is_repeated_syn(&self) -> bool {
+        let handshake = &self.connection.handshake;
+        let lost_first_syn = self.has_fault(&(handshake.start..handshake.start), loses_packets);
+        self.service.has_least_connections
+            && self.reached_wrong_backend()
+            && self.repeated_its_syn()
+            && lost_first_syn
+            && self.losses_while_young(handshake.end).next().is_some()
+    }
+
+    fn is_answered_by_two_backends(&self) -> bool {
+        let handshake = &self.connection.handshake;
+        let failed_while_lossy = self.backends_changed(handshake) && self.has_fault(handshake, loses_packets);
+        let was_cut_from_backends = self.has_fault(handshake, cuts_sites)
+            && self.timeline.was_observed(Observation::RemoteBackends, handshake);
+        self.connection.stage == Stage::Connected
+            && self.repeated_its_syn()
+            && self.timeline.was_observed(Observation::VerdictChange { port: self.service.port }, handshake)
+            && (failed_while_lossy || was_cut_from_backends)
+    }
+
+    fn is_refused_during_handover(&self) -> bool {
+        let refused = self.connection.broke_at..self.connection.broke_at;
+        self.service.has_source_nat
+            && self.error == ErrorKind::ConnectionRefused
+            && self.timeline.was_observed(Observation::Refusal, &refused)
+            && self.has_fault(&refused, changes_owners)
+    }
+
+    fn is_opened_before_merge(&self) -> bool {
+        self.timeline.faults().any(|fault| {
+            let Action::Partition(member, length) = fault.action else { return false };
+            let merging = fault.applied.start + length..fault.applied.end + length + MERGE;
+            // With source NAT, each side also chooses a source of its own.
+            let sides_differ =
+                self.service.is_on_members || self.service.has_source_nat || self.disagreed(member, &merging);
+            length > self.service.tolerated_partition
+                && overlap(&merging, &self.connection.handshake)
+                && sides_differ
+        })
+    }
+
+    fn overtakes_replication(&self) -> bool {
+        let handshake = &self.connection.handshake;
+        let precedes_backend_change = |suspicion: &Fault| {
+            let since = suspicion.applied.start;
+            let is_change_since = |fault: &Fault| {
+                changes_backends(fault.action) && (since..handshake.end).contains(&fault.applied.start)
+            };
+            handshake.start <= since + PREVIOUS_TABLE && self.timeline.faults().any(is_change_since)
+        };
+        self.connection.stage == Stage::Connected
+            && self.reached_wrong_backend()
+            && self.has_fault(handshake, changes_owners)
+            && self.timeline.faults().filter(|fault| loses_members(fault.action)).any(precedes_backend_change)
+    }
+
+    /// A backend resets a connection that it does not know. With source NAT, members never guess a backend.
+    fn reached_wrong_backend(&self) -> bool {
+        let was_reset = matches!(
+            self.error,
+            ErrorKind::ConnectionReset | ErrorKind::BrokenPipe | ErrorKind::NotConnected
+        );
+        was_reset && !self.service.has_source_nat
+    }
+
+    fn repeated_its_syn(&self) -> bool {
+        self.connection.handshake.end - self.connection.handshake.start >= REPEATED_SYN
+    }
+
+    /// Returns the losses of members from `since` until the backup must have had the connection's record.
+    fn losses_while_young(&self, since: Instant) -> impl Iterator<Item = &Fault> {
+        let young = since..self.connection.handshake.end + YOUNG + self.service.link_delay;
+        self.timeline
+            .faults()
+            .filter(move |fault| loses_members(fault.action) && overlap(&fault.applied, &young))
+    }
+
+    /// Returns true if the members were applying the lab's change of the backends at some moment of `time`. Verdicts that
+    /// merely follow from a member's fault do not count, because they are no second fault.
+    fn backends_changed(&self, time: &Range<Instant>) -> bool {
+        let mut changes = self.timeline.faults().filter(|fault| changes_backends(fault.action));
+        changes.any(|change| overlap(&(change.applied.start..change.applied.end + BACKENDS_CONVERGE), time))
+    }
+
+    fn disagreed(&self, member: u32, time: &Range<Instant>) -> bool {
+        self.timeline.was_observed(Observation::Disagreement { member, port: self.service.port }, time)
+    }
+
+    fn has_fault(&self, time: &Range<Instant>, is_of_kind: fn(Action) -> bool) -> bool {
+        self.timeline.faults().any(|fault| is_of_kind(fault.action) && fault.is_in_force(time))
+    }
+}
+
+fn overlap(one: &Range<Instant>, other: &Range<Instant>) -> bool {
+    one.start <= other.end && other.start <= one.end
+}
+
+/// Returns the member whose records an action puts out of its peers' reach without warning.
+const fn lost_member(action: Action) -> Option<u32> {
+    match action {
+        Action::Kill(id)
+        | Action::Crash(id)
+        | Action::Restart(id)
+        | Action::RestartWith(_, id, _)
+        | Action::Pause(id, _)
+        | Action::Partition(id, _)
+        | Action::Split(id, _) => Some(id),
+        _ => None,
+    }
+}
+
+const fn loses_members(action: Action) -> bool {
+    lost_member(action).is_some() || matches!(action, Action::CrashSite(_))
+}
+
+const fn changes_owners(action: Action) -> bool {
+    loses_members(action)
+        || matches!(
+            action,
+            Action::Join(_)
+                | Action::Leave(_)
+                | Action::Drain(_)
+                | Action::Undrain(_)
+                | Action::CutClientLink(..)
+        )
+}
+
+const fn cuts_sites(action: Action) -> bool {
+    matches!(action, Action::CutSite(..) | Action::MuteSite(..))
+}
+
+const fn loses_packets(action: Action) -> bool {
+    loses_members(action)
+        || cuts_sites(action)
+        || matches!(action, Action::Loss(..) | Action::CutClientLink(..))
+}
+
+const fn changes_backends(action: Action) -> bool {
+    is_backend_change(action) || matches!(action, Action::ChangeServices(ServiceChange::ChangeBalance))
+}
+
+#[cfg(test)]
+mod tests;

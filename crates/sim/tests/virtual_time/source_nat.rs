@@ -5,6 +5,7 @@ use std::time::Duration;
 use phalanx_sim::aimed_trials::Trial;
 use phalanx_sim::faults::Fault;
 use phalanx_sim::runner::{self, Options};
+use phalanx_sim::schedule::Change;
 use phalanx_sim::world::Report;
 
 use crate::random_seeds::{assert_no_violations, exposing_seed};
@@ -77,6 +78,34 @@ fn lost_connections_are_reset_promptly_but_not_by_a_member_that_was_cut_off() {
     // In some seeds the router uses the returning member before that has heard from the others.
     let exposed = exposing_seed("an early reset", 0, |seed| breaks(seed, Some(Fault::SettledAtOnce)));
     assert!(!breaks(exposed, None));
+}
+
+/// The limit "the members are partitioned for over 2 s, and both receive traffic" of docs/on-call/limits.md: a packet at
+/// the side without its record resets the connection, until the sides have merged.
+#[test]
+fn seed_638_breaks_connections_only_while_both_sides_of_a_partition_serve() {
+    const CONFIRMED_AFTER: Duration = Duration::from_secs(2);
+    const MERGED_WITHIN: Duration = Duration::from_secs(5);
+    let options = Options { snat: true, ..Options::default() };
+    let report = runner::run(638, options);
+    assert!(report.violations.is_empty(), "{:?}", report.violations);
+    assert_eq!(report.foreign_segments, 0);
+
+    let mut changes = report.schedule.iter();
+    let (parted, _) =
+        changes.find(|(_, change)| matches!(change, Change::Partition(_))).expect("a partition");
+    let (healed, _) = changes.find(|(_, change)| *change == Change::Heal).expect("its end");
+    let limit = *parted + CONFIRMED_AFTER..*healed + MERGED_WITHIN;
+    assert!(!report.broken_at.is_empty(), "the seed no longer meets the limit");
+    assert!(
+        report.broken_at.iter().all(|at| limit.contains(at)),
+        "{:?}, outside {limit:?}",
+        report.broken_at
+    );
+
+    // Negative control: the leave and the crash that precede the partition break nothing.
+    let report = runner::run(638, Options { until: Some(parted.as_secs_f64()), ..options });
+    assert_eq!(report.broken_at, []);
 }
 
 /// A missing member knows the sources of clients that have gone, and servers push data to those that came since.

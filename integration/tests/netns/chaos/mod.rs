@@ -1,15 +1,15 @@
 //! Short runs of `phalanx lab --chaos` that check what the runs in `drawn` do not: routed links, affinity, source NAT
-//! under more load, and a run with its negative control.
+//! under more load, and a run with its negative controls.
 
 mod drawn;
 mod fabric;
 
 use std::time::Duration;
 
-use phalanx::lab::{LabOptions, OwnerSite, Topology};
+use phalanx::lab::{Lab, LabOptions, OwnerSite, Report, Topology};
 use phalanx_flow::Method;
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{lossless, lossy, site, without_replication};
+use phalanx_integration::{lossless, lossy, nft, run_lab, site, without_replication};
 
 /// On a LAN and over routed links, its first step after the opening ones kills a member's daemon.
 const SEED: u64 = 3;
@@ -97,7 +97,26 @@ fn chaos_with_affinity_breaks_nothing() {
 
 #[test]
 fn chaos_breaks_connections_without_replication() {
-    let report = lossy(without_replication(chaos(Topology::Lan)));
+    assert_unexplained(lossy(without_replication(chaos(Topology::Lan))));
+}
+
+/// The router loses the hand-offs of some requests. The members' own probes have other sizes, so no member fails over.
+#[test]
+fn chaos_breaks_connections_with_a_fault_in_the_hand_off() {
+    let lab = Lab::new(chaos(Topology::Routed)).expect("a lab");
+    let port = phalanx_flow::encap::GENEVE_PORT;
+    let rule = format!("udp dport {port} udp length 400-440 drop");
+    let chain = format!("chain forward {{ type filter hook forward priority 0; {rule}; }}");
+    for router in lab.world().routers() {
+        nft(router, &format!("table inet planted {{ {chain}; }}"));
+    }
+    let report = run_lab(lab);
+    println!("{report}");
+    assert_unexplained(report);
+}
+
+/// Asserts that a negative control has failed, and that limits explain few of its broken connections.
+fn assert_unexplained(report: Report) {
     assert!(!report.has_passed());
     let chaos = report.chaos.expect("a report of chaos");
     assert_eq!(chaos.explained + chaos.unexplained, report.broken);

@@ -2,6 +2,7 @@
 
 use std::io::{ErrorKind, Write as _};
 use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
 
 use phalanx::lab::metrics;
 use phalanx_flow::FlowKey;
@@ -21,6 +22,9 @@ use super::{MEMBERS, NatSite};
 const RESTARTING: (u16, &[u16]) = (80, &[9001, 9002, 8080]);
 const STOPPED: (u16, &[u16]) = (81, &[9001, 9002]);
 const RESETTING: (u16, &[u16]) = (82, &[9003]);
+
+/// Several times the default `replication_interval`.
+const REPLICATED_WITHIN: Duration = Duration::from_millis(500);
 
 #[test]
 fn members_follow_the_servers() {
@@ -68,14 +72,19 @@ fn until_listed(site: &NatSite, family: Family, port: u16, clients: &[SocketAddr
     });
 }
 
-/// The connections then close, which must end their records.
+/// The connections then close, which must end their records. They first outlast their handshakes' replication, because
+/// the owner can miss the end of a shorter connection (docs/contributing/design/source-nat.md).
 fn tries_other_backends(site: &NatSite, family: Family) {
     let connect = |_| {
         let (connection, _) = Connection::connect(&site.network.client, (family.vip(), RESTARTING.0).into());
         connection.assert_echoes(100, "after refusals");
-        connection.client()
+        connection
     };
-    let clients: Vec<SocketAddr> = (0..12).map(connect).collect();
+    let connections: Vec<Connection> = (0..12).map(connect).collect();
+    let clients: Vec<SocketAddr> = connections.iter().map(Connection::client).collect();
+    until_listed(site, family, 8080, &clients, "established");
+    std::thread::sleep(REPLICATED_WITHIN);
+    drop(connections);
     until_listed(site, family, 8080, &clients, "closed");
 
     let stopped = (family.vip(), STOPPED.0).into();

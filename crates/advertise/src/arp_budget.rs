@@ -3,7 +3,8 @@
 //! ```text
 //!   limit ─┬─ hellos, requests for the routers, the kernel's own     a fixed allowance
 //!          └─ capacity ─┬─ first announcements, defences             may use all of it
-//!                       └─ repeats and probes                        use what replies leave of one half
+//!                       ├─ probes of `phalanx doctor`                use one half, and replies the other
+//!                       └─ repeats and other probes                  use what those and replies leave of one half
 //! ```
 //! Replies are never delayed, and never delay a failover.
 
@@ -62,8 +63,17 @@ struct State {
 struct Sent {
     paced: VecDeque<Instant>,
     replies: VecDeque<Instant>,
-    /// The latest packet that was not urgent.
-    deferrable: Option<Instant>,
+    /// The latest packet of the priority `Repeat`.
+    repeat: Option<Instant>,
+    /// When a waiting diagnostic probe asks again.
+    diagnostic_due: Option<Instant>,
+}
+
+impl Sent {
+    /// Returns the part of `share` that repeats may use. A backlog of them would otherwise take each place that frees up.
+    fn left_for_repeats(&self, now: Instant, share: usize) -> usize {
+        if self.diagnostic_due.is_some_and(|at| now < at + WINDOW / 2) { 0 } else { share }
+    }
 }
 
 impl ArpBudget {
@@ -81,10 +91,10 @@ impl ArpBudget {
     pub fn try_probe_neighbour(&self, now: Instant, index: u32) -> bool {
         let state = &mut *lock(&self.0);
         let Some(capacity) = state.capacity(index) else { return true };
-        let share = state.share(index, capacity, Priority::Repeat);
+        let share = state.repeat_share(index, capacity);
         let sent = state.sent_at(now, index);
         // One packet of the share stays free for repeated announcements.
-        let fits = sent.paced.len() + sent.replies.len() + 1 < share;
+        let fits = sent.paced.len() + sent.replies.len() + 1 < sent.left_for_repeats(now, share);
         if fits {
             sent.paced.push_back(now);
         }
@@ -128,21 +138,27 @@ impl ArpBudget {
         let state = &mut *lock(&self.0);
         let Some(capacity) = state.capacity(index) else { return Ok(()) };
         let half = capacity / 2;
-        let share = state.share(index, capacity, priority);
+        let share = state.repeat_share(index, capacity);
         let sent = state.sent_at(now, index);
-        let is_starved = sent.deferrable.is_none_or(|at| now >= at + WINDOW);
+        let (paced, all) = (sent.paced.len(), sent.paced.len() + sent.replies.len());
         let fits = match priority {
-            Priority::Urgent => sent.paced.len() < capacity,
-            _ if is_starved => sent.paced.len() < half,
-            _ => sent.paced.len() + sent.replies.len() < share,
+            Priority::Urgent => paced < capacity,
+            // However many replies there are, one packet passes in each window.
+            Priority::Diagnostic => paced < half && (all < capacity || paced == 0),
+            Priority::Repeat if sent.repeat.is_none_or(|at| now >= at + WINDOW) => paced < half,
+            Priority::Repeat => all < sent.left_for_repeats(now, share),
         };
         if !fits {
             let oldest = sent.paced.front().into_iter().chain(sent.replies.front()).min();
-            return Err(oldest.map_or(now, |at| *at) + WINDOW);
+            let due = oldest.map_or(now, |at| *at) + WINDOW;
+            if priority == Priority::Diagnostic {
+                sent.diagnostic_due = Some(due);
+            }
+            return Err(due);
         }
         sent.paced.push_back(now);
-        if priority != Priority::Urgent {
-            sent.deferrable = Some(now);
+        if priority == Priority::Repeat {
+            sent.repeat = Some(now);
         }
         Ok(())
     }
@@ -199,15 +215,12 @@ impl State {
         Some(limit.saturating_sub(HELLOS + PER_ROUTER * routers + KERNEL).max(MIN_CAPACITY))
     }
 
-    /// The part of `capacity` for packets that are not urgent.
-    fn share(&self, index: u32, capacity: usize, priority: Priority) -> usize {
+    /// The part of `capacity` for the priority `Repeat`.
+    fn repeat_share(&self, index: u32, capacity: usize) -> usize {
         let half = capacity / 2;
         let unheld = self.loads.get(&index).map_or(0, |load| load.unheld);
-        match priority {
-            // No reserve would let a failover of more addresses through at once.
-            Priority::Repeat if unheld <= capacity => half.min(capacity.saturating_sub(unheld + 1)),
-            _ => half,
-        }
+        // No reserve would let a failover of more addresses through at once.
+        if unheld <= capacity { half.min(capacity.saturating_sub(unheld + 1)) } else { half }
     }
 
     fn sent_at(&mut self, now: Instant, index: u32) -> &mut Sent {
@@ -248,6 +261,9 @@ mod tests {
             (None, 9, 7, 0, Repeat, 2, 8),
             (None, 10, 9, 0, Repeat, 1, 9),
             (None, 9, 7, 0, Diagnostic, 5, 5),
+            (None, 9, 7, 5, Diagnostic, 5, 5),
+            (None, 9, 7, 8, Diagnostic, 2, 8),
+            (None, 9, 7, 500, Diagnostic, 1, 9),
             (None, 9, 0, 3, Repeat, 2, 8),
             (None, 9, 0, 500, Repeat, 1, 9),
             (None, 11, 0, 0, Repeat, 1000, 1000),
@@ -259,6 +275,19 @@ mod tests {
             let sent = [priority, Urgent].map(|priority| burst(&budget, now, 1, priority));
             assert_eq!(sent, [first, urgent], "{setting:?}, {addresses}, {unheld}, {replies}, {priority:?}");
         }
+    }
+
+    #[test]
+    fn waiting_diagnostic_probes_go_before_a_backlog_of_repeats() {
+        let start = Instant::now();
+        let budget = budget(None, 9, 0);
+        // The repeats ask first in each window. The probes stop asking after the third.
+        let sent = [0, 1, 2, 3, 4].map(|window| {
+            let now = start + WINDOW * window;
+            let repeats = burst(&budget, now, 1, Repeat);
+            (repeats, if window < 3 { burst(&budget, now, 1, Diagnostic) } else { 0 })
+        });
+        assert_eq!(sent, [(5, 0), (1, 4), (1, 4), (1, 0), (5, 0)]);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use phalanx_forwarder::{Counted, Forwarder, RowSet, ServiceKey, ServiceLookup};
 use crate::Advertiser;
 use crate::backend_monitor::Watched;
 
-/// The pause between two scans. The table is scanned only while a service is watched.
+/// The interval between two scans. The table is scanned only while a service is watched.
 const SCAN_EVERY: Duration = Duration::from_secs(1);
 
 /// Spawns the task that reports open connections to `advertiser`. It ends with the runtime.
@@ -19,7 +19,7 @@ pub fn watch_connections(advertiser: Arc<Advertiser>, forwarder: &Arc<dyn Forwar
     let forwarder = Arc::downgrade(forwarder);
     tokio::spawn(async move {
         loop {
-            tokio::time::sleep(SCAN_EVERY).await;
+            phalanx_status::next_tick(SCAN_EVERY).await;
             let (watched, services) = advertiser.watched();
             if watched.is_empty() {
                 continue;

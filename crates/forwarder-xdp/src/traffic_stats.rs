@@ -129,6 +129,8 @@ pub(crate) struct TrafficStats {
     pairs_read: HashMap<Pair, Traffic>,
     /// The services' rows of counters in each of the two forwarding plans.
     rows: [Vec<Row>; 2],
+    /// Whether each of the two forwarding plans has a service that is counted in `PAIRS`.
+    uses_pairs: [bool; 2],
     multiplier: u64,
     totals: Totals,
 }
@@ -151,6 +153,7 @@ impl TrafficStats {
             read,
             pairs_read: HashMap::new(),
             rows,
+            uses_pairs: [false; 2],
             multiplier: 1,
             totals: Totals::default(),
         })
@@ -158,6 +161,21 @@ impl TrafficStats {
 
     /// Adds the increase since the last read to the totals. `backends` is indexed by the kernel's backend index.
     pub(crate) fn read(&mut self, backends: &[BackendId]) -> io::Result<&Totals> {
+        self.read_rows(backends)?;
+        // Walking this map takes longer than reading the rows, even while it is empty.
+        if self.uses_pairs.contains(&true) {
+            self.read_pairs(backends)?;
+        }
+        Ok(&self.totals)
+    }
+
+    /// Like [`Self::read`], but also finds the pairs that the last packets of a removed service have created.
+    pub(crate) fn read_all(&mut self, backends: &[BackendId]) -> io::Result<()> {
+        self.read_rows(backends)?;
+        self.read_pairs(backends)
+    }
+
+    fn read_rows(&mut self, backends: &[BackendId]) -> io::Result<()> {
         let [one, other] = &self.rows;
         let only_one = one.iter().filter(|row| !other.contains(row));
         for row in other.iter().chain(only_one) {
@@ -170,6 +188,10 @@ impl TrafficStats {
                 *read = now;
             }
         }
+        Ok(())
+    }
+
+    fn read_pairs(&mut self, backends: &[BackendId]) -> io::Result<()> {
         let mut add = |pair: &Pair, per_cpu: &[BackendStats]| {
             let now = sum(per_cpu);
             let before = self.pairs_read.insert(*pair, now).unwrap_or_default();
@@ -179,7 +201,7 @@ impl TrafficStats {
         while cursor.is_some() {
             cursor = self.pairs.per_cpu_batch(cursor, self.cpus, &mut add)?;
         }
-        Ok(&self.totals)
+        Ok(())
     }
 
     /// See [`Totals::forget_removed`].
@@ -188,7 +210,7 @@ impl TrafficStats {
     }
 
     /// Frees the counters in `PAIRS` unless both their service and their backend index are among these. Call
-    /// [`Self::read`] first.
+    /// [`Self::read_all`] first.
     pub(crate) fn retain_pairs(&mut self, services: &[ServiceId], backends: &[u32]) {
         if self.pairs_read.is_empty() {
             return;
@@ -202,7 +224,7 @@ impl TrafficStats {
     }
 
     /// Assigns counters to the services of `plan`, which must not be active yet. `backends` is the number of backend
-    /// indexes in use. Call [`Self::read`] first, so that no counts are misattributed.
+    /// indexes in use. Call [`Self::read_all`] first, so that no counts are misattributed.
     pub(crate) fn write(&mut self, plan: u32, services: &[ServiceId], backends: usize) -> io::Result<()> {
         let active = &self.rows[plan as usize ^ 1];
         let room = if services.len() * backends > MAX_WANTED { 0 } else { self.read.len() };
@@ -211,7 +233,10 @@ impl TrafficStats {
         if rows != *active {
             self.multiplier = multiplier(self.multiplier, &rows);
         }
-        self.starts.put(&plan, &starts(self.multiplier, services, &rows))?;
+        let starts = starts(self.multiplier, services, &rows);
+        self.starts.put(&plan, &starts)?;
+        self.uses_pairs[plan as usize] =
+            services.iter().any(|service| starts.starts[service.bucket(self.multiplier)] == NO_ROW);
         self.rows[plan as usize] = rows;
         Ok(())
     }

@@ -288,7 +288,7 @@ impl Writer {
         self.end_grace();
         // Read the counters first, because their values belong to the old assignment of backend indexes.
         let mut stats = lock(&maps.stats);
-        let read = stats.read(&names.by_number).map(drop);
+        let read = stats.read_all(&names.by_number);
         let rows = self.rows_block(maps, &plan.rows, &[])?;
         let previous = match &plan.previous {
             Some(previous) => self.rows_block(maps, previous, &[rows])?,

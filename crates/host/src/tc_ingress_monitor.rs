@@ -30,7 +30,7 @@ pub fn watch(forwarder: &Arc<dyn Forwarder>, is_node: bool, problems: &Problems)
                 Instant::now(),
                 (!others.is_empty()).then(|| runs_first(others.join(", "), severity)),
             );
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            phalanx_status::next_tick(CHECK_INTERVAL).await;
         }
     });
 }

@@ -25,6 +25,7 @@ mod syn_flood;
 mod table_full;
 mod takeover;
 mod takeover_observation;
+mod ticks;
 mod traffic_history;
 
 pub use cluster_totals::{ClusterTotals, Counts, FlowCounts, Report, ServiceBackend, WireRates};
@@ -47,6 +48,7 @@ pub use syn_flood::SynFloodMonitor;
 pub use table_full::TableFullMonitor;
 pub use takeover::{TakeoverMonitor, TakeoverSample, TakeoverSpec};
 pub use takeover_observation::{Observation, Observations};
+pub use ticks::next_tick;
 pub use traffic_history::{ClusterTrend, Trend};
 
 /// Locks a mutex. The daemon aborts on a panic, so a poisoned lock needs no handling.

@@ -29,7 +29,7 @@ impl Watcher {
     pub(super) async fn run(self, incidents: Arc<Incidents>) {
         let reporter = self.shared.problems.reporter();
         loop {
-            tokio::time::sleep(WATCH_EVERY).await;
+            phalanx_status::next_tick(WATCH_EVERY).await;
             let failed = tokio::task::block_in_place(|| self.report(&reporter));
             incidents.watch_backends(failed).await;
         }

@@ -27,7 +27,7 @@ pub(in crate::daemon) async fn run(
 ) {
     let reporter = counter.shared.problems.reporter();
     loop {
-        tokio::time::sleep(JUDGE_EVERY).await;
+        phalanx_status::next_tick(JUDGE_EVERY).await;
         let reports = collect(&counter, &peers).await;
         let status = counter.shared.status.load_full();
         let now = Instant::now();

@@ -114,7 +114,7 @@ impl SiteList {
     async fn judge(self: Arc<Self>) {
         let reporter = self.member.shared.problems.reporter();
         loop {
-            tokio::time::sleep(JUDGE_EVERY).await;
+            phalanx_status::next_tick(JUDGE_EVERY).await;
             let status = self.member.shared.status.load_full();
             let known = status.cluster.members.iter().filter(|member| member.known);
             lock(&self.sites).extend(known.map(|member| (member.id, member.metadata.site.clone())));

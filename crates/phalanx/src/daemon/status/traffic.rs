@@ -62,12 +62,10 @@ impl Sampler {
     }
 
     async fn run(self: Arc<Self>) {
-        let mut ticks = tokio::time::interval(READ_EVERY);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            ticks.tick().await;
             let sampler = Arc::clone(&self);
             run_blocking(move || sampler.sample()).await;
+            phalanx_status::next_tick(READ_EVERY).await;
         }
     }
 

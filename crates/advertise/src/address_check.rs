@@ -97,6 +97,10 @@ impl AddressCheck {
             self.note = unlimited_arp_note(file.member.arp_rate_limit, budget.addresses() + added);
         }
         self.survey.links.extend(probe.links());
+        // A VIP on another interface, such as a DSR server's on `lo`, is there on purpose.
+        let own = netlink.addresses()?.into_iter();
+        let on_link = own.filter(|own| self.survey.links.get(&own.address) == Some(&own.index));
+        self.survey.own_addresses = on_link.map(|own| own.address).collect();
         let found = probe.run(budget, added)?;
         self.survey.answers = found.answers;
         self.survey.unprobed = found.unprobed;

@@ -99,7 +99,11 @@ fn members_backends_and_the_previous_load_balancer_may_have_the_vip() {
         assert!(output.status.success(), "{output:?}");
         !text(&output.stderr).contains("would be refused")
     };
-    add_address(site.host(2), "10.0.1.201");
+    for (member, vip) in [(1, "10.0.1.202"), (2, "10.0.1.201")] {
+        add_address(site.host(member), &format!("{vip}/32"));
+        let output = apply(&site, &service(&site, vip, SOURCE_NAT), &["--dry-run"]);
+        assert_outcome(&output, 0, &["stop keepalived"]);
+    }
     assert!(accepts(SOURCE_NAT), "a member");
     add_address(&site.world.backends[0], "10.0.1.201");
     assert!(accepts("method = \"l2\"") && !accepts(SOURCE_NAT), "only a DSR backend");

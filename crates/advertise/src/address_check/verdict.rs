@@ -42,6 +42,8 @@ pub(super) struct Claim {
     previous: BTreeSet<IpAddr>,
     /// The DSR backends of a VIP's services, which have the VIP on purpose.
     backends: BTreeSet<IpAddr>,
+    /// It is the VIP of a service with source NAT, whose connections no member's host should see.
+    has_source_nat: bool,
 }
 
 /// What this member has found out about its networks.
@@ -52,6 +54,8 @@ pub(super) struct Survey {
     pub(super) bgp_peers: BTreeSet<IpAddr>,
     pub(super) members: BTreeSet<IpAddr>,
     pub(super) member_macs: BTreeSet<Mac>,
+    /// The addresses of this host, which does not answer its own probes.
+    pub(super) own_addresses: BTreeSet<IpAddr>,
     /// The hosts that have answered the probe of each new address.
     pub(super) answers: BTreeMap<IpAddr, BTreeSet<Mac>>,
     /// The on-link addresses for which no probe could be sent.
@@ -78,11 +82,13 @@ pub(super) fn claims(
                 interface: None,
                 previous: BTreeSet::new(),
                 backends: BTreeSet::new(),
+                has_source_nat: false,
             });
             claim.previous.extend(service.previous.map(|previous| previous.address));
             if role != AddressRole::Vip {
                 continue;
             }
+            claim.has_source_nat |= service.source.is_some();
             if service.interface.is_some() {
                 claim.interface.clone_from(&service.interface);
             }
@@ -112,6 +118,13 @@ pub(super) fn judge(claims: &BTreeMap<IpAddr, Claim>, survey: &Survey) -> Addres
             Some(Owner::MaybePrevious(mac)) => {
                 report.warnings.push(format!(
                     "{name} is in use by the host with MAC address {mac}, which is taken for the previous load balancer"
+                ));
+                continue;
+            }
+            None if claim.displaces_a_proxy(address, survey) => {
+                report.warnings.push(format!(
+                    "{name} is configured on a member's host, and the members take its packets from the programs there: \
+                     stop keepalived on every machine, or remove the service"
                 ));
                 continue;
             }
@@ -187,6 +200,12 @@ impl Claim {
             return Some(Owner::MaybePrevious(mac));
         }
         Some(Owner::Certain(format!("in use by the host with MAC address {mac}")))
+    }
+
+    /// Returns true if a member's host has the VIP, as it does while keepalived and HAProxy run there.
+    fn displaces_a_proxy(&self, address: IpAddr, survey: &Survey) -> bool {
+        let is_held = survey.own_addresses.contains(&address) || survey.answers.contains_key(&address);
+        is_held && self.has_source_nat && self.previous.is_empty()
     }
 
     /// Returns true if the host at `mac` may have the address until the cluster takes it.
@@ -287,7 +306,7 @@ mod tests {
             ),
             ("an address in force", 200, L2, &[(200, mac(99))], None),
             ("a member, by its address", 100, L2, &[(100, mac(11))], None),
-            ("a member, by its report", 100, SNAT, &[(100, mac(12))], None),
+            ("a member, by its report", 100, L2, &[(100, mac(12))], None),
             ("a DSR backend", 100, L2, &[(100, mac(21))], None),
             ("a DSR backend and a stranger", 100, L2, &[(100, mac(21)), (100, mac(99))], Some(stranger)),
             ("a member's own address", 11, L2, &[(11, mac(11))], Some(":0b")),
@@ -312,6 +331,17 @@ mod tests {
                 "{situation}: {report:?}"
             );
             assert_eq!(report.warnings, [""; 0], "{situation}");
+        }
+    }
+
+    #[test]
+    fn vip_on_a_members_host_gets_a_warning_only_with_source_nat() {
+        let own = Survey { own_addresses: [address(100)].into(), ..survey(&[]) };
+        for survey in [own, survey(&[(100, mac(11))]), survey(&[(100, mac(12))])] {
+            let report = judge(&claims_of(100, SNAT), &survey);
+            assert!(report.conflicts.is_empty(), "{report:?}");
+            assert!(matches!(&report.warnings[..], [one] if one.contains("stop keepalived")), "{report:?}");
+            assert_eq!(judge(&claims_of(100, L2), &survey), AddressReport::default());
         }
     }
 

@@ -172,7 +172,7 @@ fn judge(facts: &Facts, target: &Target<'_>, neighbours: &[Neighbour], findings:
         (_, Some(id)) => findings.fail(
             subject,
             format!("member {id} answers for {name}, although it is not elected to", id = named(id)),
-            "if its host has the address, set net.ipv4.conf.all.arp_ignore = 1 there; otherwise let gossip pass",
+            "if its host has the address, stop keepalived there, or for a DSR server set net.ipv4.conf.all.arp_ignore = 1; otherwise let gossip pass",
         ),
         (Some(id), None) if *id == local => {
             findings.pass(subject, format!("member {id} is elected for {name}, and no other host answers", id = named(id)));

@@ -26,6 +26,9 @@ const REPEATED_SYN: Duration = Duration::from_millis(900);
 const BACKENDS_CONVERGE: Duration = Duration::from_secs(4);
 /// The time after a partition in which both sides may take connections.
 pub(crate) const MERGE: Duration = Duration::from_secs(1);
+/// The time after a partition in which the returning member may decide alone. Its host may first wait a second before it
+/// repeats an ARP request for a peer.
+const ALONE: Duration = Duration::from_secs(2);
 /// The time after a suspicion in which members hash unknown connections by the previous backend table.
 const PREVIOUS_TABLE: Duration = Duration::from_secs(10);
 
@@ -194,9 +197,13 @@ impl Case<'_> {
             // With source NAT, each side also chooses a source of its own.
             let sides_differ =
                 self.service.is_on_members || self.service.has_source_nat || self.disagreed(member, &merging);
+            let Connection { handshake, broke_at, .. } = self.connection;
+            // The returning member has no record of a connection that opened in its absence.
+            let entered_at_wrong_side = (fault.applied.start..merging.start).contains(&handshake.start)
+                && (merging.start..fault.applied.end + length + ALONE).contains(broke_at)
+                && self.reached_wrong_backend();
             length > self.service.tolerated_partition
-                && overlap(&merging, &self.connection.handshake)
-                && sides_differ
+                && (overlap(&merging, handshake) && sides_differ || entered_at_wrong_side)
         })
     }
 

@@ -108,6 +108,7 @@ const MERGE_ROW: Row<'_> = Row {
     faults: &[(17_000, Partition(3, LENGTH))],
     ..YOUNG_ROW
 };
+const WRONG_SIDE_ROW: Row<'_> = Row { service: HASHED, handshake: (19_000, 19_001), ..MERGE_ROW };
 const OVERTAKEN_ROW: Row<'_> = Row {
     stage: Connected,
     faults: &[(11_000, Pause(2, LENGTH)), (17_000, AddBackend(Some(4))), (19_000, Join(Some(5)))],
@@ -169,7 +170,12 @@ fn limit_applies_only_if_all_its_conditions_hold() {
         ),
         (Row { service: HASHED, ..MERGE_ROW }, None),
         (Row { service: on_a_wan, ..MERGE_ROW }, None),
-        (Row { handshake: (19_000, 19_001), ..MERGE_ROW }, None),
+        (WRONG_SIDE_ROW, Some(PartitionMerge)),
+        (Row { handshake: (16_000, 16_001), ..WRONG_SIDE_ROW }, None),
+        (Row { broke_at: 19_500, ..WRONG_SIDE_ROW }, None),
+        (Row { broke_at: 22_500, ..WRONG_SIDE_ROW }, None),
+        (Row { service: SOURCE_NAT, ..WRONG_SIDE_ROW }, None),
+        (Row { service: on_a_wan, ..WRONG_SIDE_ROW }, None),
         (Row { handshake: (21_100, 21_101), broke_at: 21_200, ..MERGE_ROW }, None),
         (Row { faults: &[(18_500, Partition(3, LENGTH / 2))], ..MERGE_ROW }, None),
         //

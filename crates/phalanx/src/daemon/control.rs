@@ -173,7 +173,12 @@ impl ControlDriver {
                     // Frames arrive in bursts. Batching lets one round of the replicator serve many of them.
                     with_waiting(event, || inboxes.peers.try_recv()).take(PEER_EVENT_BATCH).for_each(|event| self.handle_peer(event));
                     // The forwarder's events are cheaper in one batch per poll interval.
-                    runs_timers = Instant::now() >= ran_at + self.core.sleep().interval;
+                    let next = self.core.sleep();
+                    runs_timers = Instant::now() >= ran_at + next.interval;
+                    // The acknowledgements share a datagram with the records of an imminent poll.
+                    if !runs_timers && next.wake_on.is_none() && !self.core.replicator().should_flush() {
+                        continue;
+                    }
                 }
                 Some(change) = inboxes.health.recv() => {
                     // The tables are rebuilt once when many backends fail together.

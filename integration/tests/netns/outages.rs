@@ -224,9 +224,11 @@ fn rebuilt_member_does_not_record_old_services_as_added() {
 #[test]
 fn doctor_passes_right_after_a_new_vip() {
     let mut site = lan(2);
+    // Each `doctor` also tests the earlier services.
+    let mut servers = Vec::new();
     for last in 211..=214 {
         site.file.service = [10, 0, 1, last].into();
-        let _servers = [0, 1].map(|backend| site.listen(backend, site.vip(SERVICE_PORT)));
+        servers.extend([0, 1].map(|backend| site.listen(backend, site.vip(SERVICE_PORT))));
         apply(&site, &site.service(&format!("web{last}"), SERVICE_PORT, ""));
         assert!(!text(&site.phalanx(1, &["doctor"]).stdout).contains("FAILED"));
         let advertised = format!("VIP advertised vip={} ", site.file.service);

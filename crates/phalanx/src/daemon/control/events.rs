@@ -68,8 +68,9 @@ pub(crate) struct EventLog {
     warning_reporter: Reporter,
     lost_reporter: Reporter,
     plan_reporter: Reporter,
-    /// The members that were lost while this member [had no route to its peers](Roster::lacks_route_to_peers).
+    /// The members that were lost while this member [had no route to its peers](Roster::lacks_route_to_peers), or just after.
     lost_without_route: HashSet<MemberId>,
+    lacked_route_at: Option<Instant>,
     /// When each peer's refusal of records was last logged.
     peer_full_logged: HashMap<MemberId, Instant>,
 }
@@ -148,7 +149,7 @@ impl EventLog {
         names::all().get(id.0).map(str::to_owned)
     }
 
-    fn handle_member_up(&self, id: MemberId, rejoined: bool, roster: &Roster) {
+    fn handle_member_up(&mut self, id: MemberId, rejoined: bool, roster: &Roster) {
         let name = roster.name_of(id);
         self.report_lost(Instant::now(), roster);
         self.add_about(roster, id, Info, &format!("{name} is up{}", if rejoined { " again" } else { "" }));
@@ -170,7 +171,9 @@ impl EventLog {
                 self.add_about(roster, id, Warn, &format!("{name} restarted{effect}"));
             }
             DownReason::Confirmed => {
-                if roster.lacks_route_to_peers() {
+                // A suspicion from the time without routes may still be confirmed after they have returned.
+                let is_returning = self.lacked_route_at.is_some_and(|at| at.elapsed() < RETURN_TIME);
+                if is_returning || roster.lacks_route_to_peers() {
                     self.lost_without_route.insert(id);
                 } else {
                     self.lost_without_route.remove(&id);
@@ -181,8 +184,11 @@ impl EventLog {
     }
 
     /// Call it once per second, because the routes to the peers may change.
-    pub(super) fn report_lost(&self, now: Instant, roster: &Roster) {
+    pub(super) fn report_lost(&mut self, now: Instant, roster: &Roster) {
         let lacks_route = roster.lacks_route_to_peers();
+        if lacks_route {
+            self.lacked_route_at = Some(now);
+        }
         let isolation = lacks_route.then(|| {
             let detail = "this host has no route to any other member, so it cannot tell whether they are running; restore its routes";
             condition!(Code::MemberIsolated, Severity::Warning, "no route to any member", detail).raise_after(Duration::from_secs(1))
@@ -251,7 +257,7 @@ impl EventLog {
     }
 
     /// Reports that a lost member is no longer listed. Without a `reason`, an operator has asked for that.
-    pub(super) fn handle_forgotten(&self, id: MemberId, reason: Option<Forgotten>, roster: &Roster) {
+    pub(super) fn handle_forgotten(&mut self, id: MemberId, reason: Option<Forgotten>, roster: &Roster) {
         let why = match reason {
             None => {
                 tracing::info!(member = %id, "member forgotten; no longer listed");

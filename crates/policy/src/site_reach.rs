@@ -193,9 +193,19 @@ impl SiteReach<'_> {
                 "connections that enter at their site and have a reachable backend still work, but get no backup there"
             }
         };
+        // All sites that have lost this one use the same sentence, so that it is listed once.
+        let together: Vec<String> = sites
+            .iter()
+            .filter(|other| other.reachable == Some(true))
+            .map(|other| other.name.clone())
+            .collect();
+        let who = if third.is_none() && site.alive == 0 && together.len() > 1 {
+            format!("sites {}", list(&together))
+        } else {
+            format!("site {}", self.own_site)
+        };
         let mut detail = format!(
-            "members of site {own} reach no member of site {name}{members}, {cause}; {effect}; changes of services and overrides reach it {changes}",
-            own = self.own_site
+            "members of {who} reach no member of site {name}{members}, {cause}; {effect}; changes of services and overrides reach it {changes}"
         );
         let only_there =
             services.iter().filter(|service| matches!(&service.sites[..], [only] if only == name));

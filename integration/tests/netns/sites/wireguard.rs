@@ -19,7 +19,8 @@ struct Tunnels(Vec<Child>);
 impl Tunnels {
     fn start(world: &World) -> Self {
         let keys = [key(&["genkey"], ""), key(&["genkey"], "")];
-        let (_, example) = PAGE.split_once("```ini\n").expect("the page's example");
+        let mut blocks = PAGE.split("```ini\n").skip(1);
+        let example = blocks.find(|block| block.starts_with("[Interface]")).expect("the page's example");
         let (example, _) = example.split_once("```").expect("its end");
         let routers: Vec<&Netns> = world.routers().collect();
         let tunnel = |site: usize| {

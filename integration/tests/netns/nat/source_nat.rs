@@ -108,7 +108,12 @@ fn finds_the_client(site: &NatSite, connection: &Connection, source: SocketAddr)
     let [client, source, backend] =
         [connection.client(), source, connection.backend].map(|end| end.to_string());
     for id in MEMBERS {
-        let listed = site.run_ok(id, &["connections", "--source", &source, "--backend", &backend]);
+        let mut listed = String::new();
+        // A member warns of an incomplete list while it sends records in bulk, as it does after the backends change.
+        until("the list is complete", || {
+            listed = site.run_ok(id, &["connections", "--source", &source, "--backend", &backend]);
+            !listed.contains("connections are moving")
+        });
         let words: Vec<&str> = listed.lines().nth(1).unwrap_or_default().split_whitespace().collect();
         assert!(
             listed.ends_with("\n1 connection\n") && words[1] == client && words.last() == Some(&&*source),

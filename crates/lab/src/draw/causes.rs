@@ -1,7 +1,7 @@
 //! Decides whether chaos has caused a problem that a member reports, or a broken connection to a member's server.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use phalanx_admin::{ClusterProblem, Code};
@@ -23,6 +23,8 @@ pub(crate) enum Scope {
     Member(u32),
     /// The backend with this address fails its checks.
     Backend(IpAddr),
+    /// One service's server refuses connections.
+    Server(SocketAddr),
     /// All members lose packets.
     Loss,
     /// Sites are partitioned.
@@ -87,6 +89,9 @@ fn follows_from(scope: Scope, code: Code, problem: &ClusterProblem) -> bool {
             is_unreachability && (is_named || problem.seen_by.contains(&id))
         }
         Scope::Backend(address) => code == Code::BackendUnhealthy && backend_of(problem) == Some(address),
+        Scope::Server(server) => {
+            code == Code::BackendUnhealthy && problem.subject.backend == Some(server.to_string())
+        }
         Scope::Loss => is_instability,
         Scope::Sites => is_unreachability,
     }
@@ -128,6 +133,7 @@ mod tests {
     #[test]
     fn problem_needs_a_recent_disturbance_of_its_subject() {
         let failing = Scope::Backend("10.0.1.101".parse().unwrap());
+        let refusing = Scope::Server("[fd00:1::68]:85".parse().unwrap());
         let backend = |name: &str| Subject { backend: Some(name.to_owned()), ..Subject::default() };
         for (scope, seconds, code, subject, is_explained) in [
             (Scope::Member(3), 5, Code::MemberDown, Subject::member(3), true),
@@ -143,6 +149,9 @@ mod tests {
             (failing, 5, Code::BackendUnhealthy, backend("10.0.1.101:84"), true),
             (failing, 5, Code::BackendUnhealthy, backend("10.0.1.102"), false),
             (failing, 5, Code::BackendHandshakesFail, backend("10.0.1.101"), false),
+            (refusing, 5, Code::BackendUnhealthy, backend("[fd00:1::68]:85"), true),
+            (refusing, 5, Code::BackendUnhealthy, backend("[fd00:1::68]:84"), false),
+            (refusing, 5, Code::BackendHandshakesFail, backend("[fd00:1::68]:85"), false),
         ] {
             let start = Instant::now();
             let mut disturbances = Disturbances::default();

@@ -1,6 +1,7 @@
 //! Runs the traffic of the drawn services, and watches the members' problems and resources meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -60,9 +61,9 @@ impl State {
         self.broken.iter().cloned()
     }
 
-    /// Returns true while a server of the service with source NAT refuses connections.
-    pub(super) fn is_refusing(&self) -> bool {
-        self.refusals.as_ref().is_some_and(Refusals::is_refusing)
+    /// Returns the server of the service with source NAT that refuses connections now.
+    pub(super) fn refusing_server(&self) -> Option<SocketAddr> {
+        self.refusals.as_ref()?.server()
     }
 
     fn collect_failures(&mut self) {
@@ -202,6 +203,7 @@ impl Lab {
         let mut scopes: Vec<Scope> =
             servers.flat_map(|host| [host.v4, host.v6]).map(Scope::Backend).collect();
         scopes.extend(members.into_iter().map(Scope::Member));
+        scopes.extend(self.drawn.refusing_server().map(Scope::Server));
         if self.link_faults.iter().any(|active| active.member.is_none()) {
             scopes.push(Scope::Loss);
         }

@@ -47,7 +47,7 @@ impl Lab {
                 observations.insert(Observation::VerdictChange { port });
             }
         }
-        if self.drawn.is_refusing() {
+        if self.drawn.refusing_server().is_some() {
             observations.insert(Observation::Refusal);
         }
         if self.has_site_with_remote_backends() {

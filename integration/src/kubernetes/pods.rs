@@ -147,7 +147,8 @@ impl Pods {
     /// Reads the pods now, unless the API server is down.
     pub(super) fn refresh(&self, api: &Api, network: &Network) {
         let mut known = self.0.lock().unwrap();
-        let Some(list) = api.find("/api/v1/pods") else { return };
+        // A server that dies during its reply leaves a truncated body, which must not read as an empty list.
+        let Some(list) = api.find("/api/v1/pods").filter(Value::is_object) else { return };
         let objects = items(&list["items"]);
         for object in objects {
             let (uid, Some(address)) = (text(&object["metadata"]["uid"]), object["status"]["podIP"].as_str())

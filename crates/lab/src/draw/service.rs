@@ -47,7 +47,7 @@ pub struct DrawnService {
     pub port: u16,
     /// The `retries` of a service with source NAT.
     pub retries: u32,
-    pub(super) first_balance: u32,
+    pub(crate) first_balance: u32,
 }
 
 impl DrawnService {

@@ -84,6 +84,12 @@ impl State {
         }
     }
 
+    /// Collects all failures anew, because a client's report replaces the earlier one of its server.
+    fn collect_final_failures(&mut self) {
+        (self.broken, self.lost, self.failed) = Default::default();
+        self.collect_failures();
+    }
+
     pub(super) fn set_failing_checks(&self, backend: u32, fails: bool) {
         for (_, traffic) in self.traffic.iter().filter(|(service, _)| service.role == Role::Tcp) {
             traffic.set_failing_checks(backend, fails);
@@ -233,7 +239,7 @@ impl Lab {
 
     /// Adds the drawn services' connections and the members' resources to the report.
     pub(super) fn report_drawn(&mut self, report: &mut Report, duration: Duration) {
-        self.drawn.collect_failures();
+        self.drawn.collect_final_failures();
         for (service, broken) in &self.drawn.broken {
             *report.broken_causes.entry(format!("{}: {}", service.name(), broken.cause)).or_default() += 1;
         }
@@ -258,5 +264,25 @@ impl Lab {
         report.resources = self.drawn.usage.iter().flat_map(|(id, samples)| growth(*id, samples)).collect();
         let growing = report.resources.iter().filter(|resource| resource.keeps_growing(duration));
         report.problems.extend(growing.map(|resource| format!("does not level off: {resource}")));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn final_report_has_the_clients_view_of_a_failure_that_the_server_saw_first() {
+        let service =
+            DrawnService { role: Role::Tcp, method: Method::Snat, port: 85, retries: 0, first_balance: 0 };
+        let traffic = Traffic::new(Vec::new()).unwrap();
+        let ledger = traffic.ledger().clone();
+        let mut state = State { traffic: vec![(service, traffic)], ..State::default() };
+        ledger.note_broken(Broken::new(7, "server: connection reset".to_owned(), true, Some(2)));
+        state.collect_failures();
+        ledger.note_broken(Broken::new(7, "client: wrong byte".to_owned(), false, Some(2)));
+        state.collect_final_failures();
+        let causes: Vec<String> = state.broken().map(|(_, broken)| broken.cause).collect();
+        assert_eq!(causes, ["client: wrong byte"]);
     }
 }

@@ -281,7 +281,7 @@ impl Ledger {
         state.completed += 1;
     }
 
-    pub(super) fn note_broken(&self, mut broken: Broken) {
+    pub(crate) fn note_broken(&self, mut broken: Broken) {
         /// Caps the wait that is used to find the failure's window. A connection that times out after 30 s broke at the
         /// start of that wait, and one that is reset promptly broke about when the reset came.
         const MAX_ATTRIBUTED_WAIT: Duration = Duration::from_secs(2);

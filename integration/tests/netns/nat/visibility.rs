@@ -129,7 +129,8 @@ fn log_and_list_tell_a_servers_reset_from_its_close_after_a_silence() {
         }
         connections.push((client, server, resets));
     }
-    sleep(SILENCE);
+    // The members' clocks are coarse, so a logged duration can be a few milliseconds short.
+    sleep(SILENCE + Duration::from_millis(50));
     let mut expected = Vec::new();
     for (mut client, server, resets) in connections {
         SockRef::from(&server).set_linger(resets.then_some(Duration::ZERO)).unwrap();

@@ -33,6 +33,7 @@ use super::{ejection, leave};
 
 mod host_drains;
 mod provisional_drains;
+mod silent_sites;
 mod site_displays;
 mod site_reach;
 

@@ -367,6 +367,13 @@ impl ControlDriver {
         );
         self.watch_provisional_drains(now);
         self.read_lost_members();
+        let silent_sites = self.roster.silent_sites(&self.cluster);
+        let unconfirmed =
+            self.backends.check_silent_sites(now, silent_sites, &self.state.effective().services);
+        if unconfirmed != self.state.inputs.unconfirmed_backends {
+            self.state.inputs.unconfirmed_backends = unconfirmed;
+            self.state.inputs.health.advance();
+        }
         let waiting = self.queries.handshakes.take_waiting_clients();
         self.observe(|reachability, observer| reachability.test_paths(now, observer, waiting));
         self.judge_fitness(now, &Reports::default());

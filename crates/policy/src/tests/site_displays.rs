@@ -1,7 +1,6 @@
 use phalanx_admin::{BackendCondition, ChangeLevel, Event, EventKind};
 use phalanx_status::history::event;
 
-use super::super::failing_open::leave_out_lost_sites;
 use super::super::service_health::SiteState;
 use super::super::site_events::{mark_explained, outages};
 use super::site_reach::backends_at_two_sites;
@@ -44,18 +43,6 @@ fn backend_without_a_site_serves_every_site_unless_it_is_a_spare() {
             state.service_health(&services[0].name, BackendCondition::Required).unwrap().serving,
             !spare
         );
-    }
-}
-
-#[test]
-fn failing_open_leaves_out_lost_sites_if_other_backends_remain() {
-    let cluster = backends_at_two_sites("xxx", &[]);
-    let service = cluster.service();
-    for (lost, expected) in [("", 3), ("b", 2), ("a", 1), ("ab", 3)] {
-        let ids = service.backends.iter().map(|backend| service.backend_id(backend));
-        let mut usable = ids.map(|id| phalanx_flow::RankedBackend { id, weight: 1 }).collect();
-        leave_out_lost_sites(&mut usable, service, &lost.chars().map(String::from).collect());
-        assert_eq!(usable.len(), expected, "{lost}");
     }
 }
 

@@ -1,6 +1,6 @@
 //! Runs the health checks, and puts each selection of backends in force.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -21,6 +21,7 @@ use super::peer_results::PeerResults;
 use super::resets::Resets;
 use crate::daemon::policy::pins::unpinned;
 use crate::daemon::policy::provisional_drains::{Failovers, ProvisionalDrains, needs_every_choice};
+use crate::daemon::policy::silent_sites::SilentSites;
 use crate::daemon::policy::status_problems::shared_hosts;
 use crate::daemon::reconcile::Selection;
 
@@ -73,6 +74,7 @@ pub(crate) struct Backends {
     pub(super) provisional_drains: ProvisionalDrains,
     pub(super) dispute_reporter: Reporter,
     pub(super) peer_results: PeerResults,
+    silent_sites: SilentSites,
     checks: HealthDriver,
     health: Arc<HealthTable>,
     /// A backend in use has passed its first check, which `health` does not show yet.
@@ -90,6 +92,7 @@ impl Backends {
             provisional_drains: ProvisionalDrains::default(),
             dispute_reporter: problems.reporter(),
             peer_results: PeerResults::default(),
+            silent_sites: SilentSites::default(),
             checks,
             health: Arc::default(),
             has_deferred_changes: false,
@@ -145,6 +148,24 @@ impl Backends {
                 && !self.checks.confirms(service, backend, Health::Healthy)
         };
         backends.filter(is_failing).collect()
+    }
+
+    /// Returns [`SilentSites::unconfirmed_backends`], and checks those at once, so that a false alarm is brief.
+    pub(super) fn check_silent_sites(
+        &mut self,
+        now: Instant,
+        sites: BTreeSet<String>,
+        services: &EffectiveServices,
+    ) -> BTreeSet<(ServiceKey, BackendId)> {
+        self.silent_sites.update(now, sites);
+        let last_success = |service, backend| self.own_result(service, backend)?.last_success_at;
+        let unconfirmed = self.silent_sites.unconfirmed_backends(services, last_success);
+        for &(service, backend) in &unconfirmed {
+            if self.health.is_usable(service, backend) {
+                self.check_now(service, backend);
+            }
+        }
+        unconfirmed
     }
 
     /// Replaces the health of the servers that other members check. Returns true if the tables must be rebuilt now.

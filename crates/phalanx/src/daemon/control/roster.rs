@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use phalanx_flow::MemberId;
+use phalanx_flow::member::Liveness;
 use phalanx_membership::{ClusterView, DownReason, Event};
 use phalanx_status::names;
 
@@ -74,6 +75,16 @@ impl Roster {
             .filter(|site| view.members.iter().all(|member| member.metadata.site != **site))
             .cloned()
             .collect()
+    }
+
+    /// Returns the other `"local"` sites whose members are all suspected or lost.
+    pub(super) fn silent_sites(&self, view: &ClusterView) -> BTreeSet<String> {
+        let lost = self.lost().filter_map(|(id, ..)| self.remote_sites.get(&id));
+        let mut sites: BTreeSet<_> = view.remote().map(|member| &member.metadata.site).chain(lost).collect();
+        for member in view.remote().filter(|member| member.liveness == Liveness::Alive) {
+            sites.remove(&member.metadata.site);
+        }
+        sites.into_iter().cloned().collect()
     }
 
     /// Formats a member's ID and address for messages.

@@ -7,7 +7,8 @@ use std::time::Instant;
 
 use phalanx_advertise::Offer;
 use phalanx_control::overrides::Overrides;
-use phalanx_flow::MemberId;
+use phalanx_flow::{BackendId, MemberId};
+use phalanx_forwarder::ServiceKey;
 use phalanx_membership::{CatalogSummary, OfferSummary, View};
 use phalanx_services::PeerServers;
 
@@ -25,6 +26,8 @@ pub(in crate::daemon) struct Inputs {
     pub(in crate::daemon) lost: Vec<IpAddr>,
     /// The sites whose members are all confirmed dead. A change advances `health`.
     pub(in crate::daemon) lost_sites: BTreeSet<String>,
+    /// The backends that have passed no check since their site fell silent. A change advances `health`.
+    pub(in crate::daemon) unconfirmed_backends: BTreeSet<(ServiceKey, BackendId)>,
     pub(in crate::daemon) view: Arc<View>,
     pub(in crate::daemon) offered_servers: OfferedServers,
     /// Advances when a backend's health has changed, or the evidence on which its flows are evicted. A rebuild reads the
@@ -103,6 +106,7 @@ impl Inputs {
             overrides,
             lost: Vec::new(),
             lost_sites: BTreeSet::new(),
+            unconfirmed_backends: BTreeSet::new(),
             view: Arc::default(),
             health: Revision::default(),
             observations: Revision::default(),

@@ -11,7 +11,7 @@ use phalanx_membership::MemberState;
 
 use super::inputs::Revision;
 use super::{Inputs, Overlay};
-use crate::daemon::policy::failing_open::leave_out_lost_sites;
+use crate::daemon::policy::silent_sites::{leave_out, leave_out_lost_sites};
 
 /// The backends for new flows at one time, with one list per service.
 pub(in crate::daemon) struct Selection {
@@ -98,6 +98,10 @@ impl Selection {
         });
         let is_joining = is_joining(inputs);
         slow_start.apply(now, !is_joining, lists);
+        // This follows the slow start, which a false suspicion must not restart.
+        for (service, usable) in services.iter().zip(&mut usable) {
+            leave_out(usable, |id| inputs.unconfirmed_backends.contains(&(service.key(), id)));
+        }
         Self {
             overlay: Arc::clone(overlay),
             awaits_first_results: health.awaits_first_results(services),

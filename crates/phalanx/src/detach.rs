@@ -4,7 +4,6 @@
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
 
 use phalanx_netlink::{Family, Netlink, Rule};
 
@@ -12,7 +11,7 @@ use crate::daemon;
 use crate::output::{EXIT_USAGE, report_config_errors};
 use crate::output::{print, print_error};
 use phalanx_config::{Config, ConfigError, printable};
-use phalanx_services::StateDirectory;
+use phalanx_services::{StateDirectory, retry_while_running};
 use phalanx_status::Problems;
 
 /// The policy routing rule that version 0.1 used for health checks. A killed 0.1 daemon leaves it behind.
@@ -73,22 +72,6 @@ fn on_stored_node(config: Config) -> Result<Config, Vec<ConfigError>> {
     match config.awaited_node().and_then(stored) {
         Some(defaults) => config.on_node(&defaults),
         None => Ok(config),
-    }
-}
-
-/// The time allowed for the kernel to release the resources of a daemon that was just killed.
-const EXIT_GRACE: Duration = Duration::from_secs(2);
-
-/// Calls `detach`, and retries for a short time while the daemon appears to be running.
-fn retry_while_running<T>(mut detach: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    let started = Instant::now();
-    loop {
-        match detach() {
-            Err(error) if error.kind() == ErrorKind::WouldBlock && started.elapsed() < EXIT_GRACE => {
-                std::thread::sleep(Duration::from_millis(50));
-            }
-            done => return done,
-        }
     }
 }
 

@@ -5,7 +5,7 @@
 //! `NAME.log` and `NAME.copy.log`, whose entries each have that form.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File};
 use std::hash::Hasher as _;
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
@@ -18,6 +18,8 @@ use phalanx_status::{ChangeLevel, Code, EventKind, Problems, Reporter, Severity,
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use siphasher::sip::SipHasher13;
+
+use crate::retry_while_running;
 
 #[cfg(test)]
 mod tests;
@@ -263,9 +265,9 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, String), Unusable> {
 fn open_locked(path: &Path) -> io::Result<File> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     let directory = File::open(path)?;
-    directory.try_lock().map_err(|error| match error {
-        TryLockError::WouldBlock => io::Error::other("another member on this host uses it"),
-        TryLockError::Error(error) => error,
+    retry_while_running(|| Ok(directory.try_lock()?)).map_err(|error| match error.kind() {
+        io::ErrorKind::WouldBlock => io::Error::other("another member on this host uses it"),
+        _ => error,
     })?;
     Ok(directory)
 }

@@ -69,6 +69,17 @@ fn second_member_neither_reads_nor_writes_a_locked_directory() {
     assert!(second.save("list", &[4]).unwrap_err().contains("another member"));
 }
 
+#[test]
+fn restarted_member_waits_for_the_lock_of_its_exiting_process() {
+    let (directory, exiting) = saved();
+    std::thread::scope(|scope| {
+        let restarted = scope.spawn(|| open(&directory, "lab"));
+        std::thread::sleep(Duration::from_millis(200));
+        drop(exiting);
+        assert_eq!(restarted.join().unwrap().load::<Vec<u8>>("list"), [[1, 2, 3]; 2]);
+    });
+}
+
 /// Adds a service, and stores the catalog.
 fn add(store: &mut CatalogStore, catalog: &mut Catalog, service: &str) {
     let services = [(service.to_owned(), Some(Definition::default()))].into();

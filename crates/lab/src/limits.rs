@@ -7,6 +7,7 @@ use std::io::ErrorKind;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use phalanx_flow::Method;
 use serde::{Serialize, Serializer};
 
 use crate::action::Action;
@@ -47,17 +48,20 @@ pub enum Limit {
     PartitionMerge,
     /// The connection opened while the owners changed, after a suspicion and a change of the backends.
     HandshakeOvertakesReplication,
+    /// The member that ends the tunnel to the connection's server restarted again before the client had retransmitted.
+    TunnelEndRestarts,
 }
 
 impl Limit {
     /// All limits, in the order in which they are tried.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::RefusalDuringHandover,
         Self::YoungConnection,
         Self::RepeatedSyn,
         Self::TwoBackendsAnswer,
         Self::PartitionMerge,
         Self::HandshakeOvertakesReplication,
+        Self::TunnelEndRestarts,
     ];
 
     /// The limit's name in reports.
@@ -69,6 +73,7 @@ impl Limit {
             Self::RefusalDuringHandover => "refusal_during_handover",
             Self::PartitionMerge => "partition_merge",
             Self::HandshakeOvertakesReplication => "handshake_overtakes_replication",
+            Self::TunnelEndRestarts => "tunnel_end_restarts",
         }
     }
 
@@ -83,6 +88,7 @@ impl Limit {
             Self::HandshakeOvertakesReplication => {
                 "contributing/design/decision.md#a-handshake-overtakes-replication"
             }
+            Self::TunnelEndRestarts => "reference/floating-ip.md#failures",
         }
     }
 }
@@ -99,6 +105,10 @@ pub(crate) struct Connection {
     /// From the first SYN until the connect succeeded or failed.
     pub(crate) handshake: Range<Instant>,
     pub(crate) stage: Stage,
+    /// The number of its backend, or of the member that runs its server, once the client has received data.
+    pub(crate) server: Option<u32>,
+    /// The start of the wait that failed.
+    pub(crate) waited_from: Instant,
     pub(crate) broke_at: Instant,
     /// The socket's error, or `None` if the data was wrong.
     pub(crate) error: Option<ErrorKind>,
@@ -118,7 +128,7 @@ pub(crate) enum Stage {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Service {
     pub(crate) port: u16,
-    pub(crate) has_source_nat: bool,
+    pub(crate) method: Method,
     pub(crate) has_least_connections: bool,
     pub(crate) is_on_members: bool,
     /// The longest one-way delay between an owner and its backup.
@@ -139,6 +149,7 @@ pub(crate) fn explain(connection: &Connection, service: Service, timeline: &Time
         Limit::RefusalDuringHandover => case.is_refused_during_handover(),
         Limit::PartitionMerge => case.is_opened_before_merge(),
         Limit::HandshakeOvertakesReplication => case.overtakes_replication(),
+        Limit::TunnelEndRestarts => case.is_stalled_by_restarts(),
     })
 }
 
@@ -184,7 +195,7 @@ impl Case<'_> {
 
     fn is_refused_during_handover(&self) -> bool {
         let refused = self.connection.broke_at..self.connection.broke_at;
-        self.service.has_source_nat
+        self.service.method == Method::Snat
             && self.error == ErrorKind::ConnectionRefused
             && self.timeline.was_observed(Observation::Refusal, &refused)
             && self.has_fault(&refused, changes_owners)
@@ -195,8 +206,9 @@ impl Case<'_> {
             let Action::Partition(member, length) = fault.action else { return false };
             let merging = fault.applied.start + length..fault.applied.end + length + MERGE;
             // With source NAT, each side also chooses a source of its own.
-            let sides_differ =
-                self.service.is_on_members || self.service.has_source_nat || self.disagreed(member, &merging);
+            let sides_differ = self.service.is_on_members
+                || self.service.method == Method::Snat
+                || self.disagreed(member, &merging);
             let Connection { handshake, broke_at, .. } = self.connection;
             // The returning member has no record of a connection that opened in its absence.
             let entered_at_wrong_side = (fault.applied.start..merging.start).contains(&handshake.start)
@@ -222,13 +234,26 @@ impl Case<'_> {
             && self.timeline.faults().filter(|fault| loses_members(fault.action)).any(precedes_backend_change)
     }
 
+    fn is_stalled_by_restarts(&self) -> bool {
+        let waited = self.connection.waited_from..self.connection.broke_at;
+        let restarts = self.timeline.faults().filter(|fault| {
+            matches!(fault.action, Action::Restart(_) | Action::RestartWith(..))
+                && lost_member(fault.action) == self.connection.server
+                && fault.is_in_force(&waited)
+        });
+        self.service.is_on_members
+            && self.service.method == Method::Gue
+            && self.error == ErrorKind::TimedOut
+            && restarts.count() >= 2
+    }
+
     /// A backend resets a connection that it does not know. With source NAT, members never guess a backend.
     fn reached_wrong_backend(&self) -> bool {
         let was_reset = matches!(
             self.error,
             ErrorKind::ConnectionReset | ErrorKind::BrokenPipe | ErrorKind::NotConnected
         );
-        was_reset && !self.service.has_source_nat
+        was_reset && self.service.method != Method::Snat
     }
 
     fn repeated_its_syn(&self) -> bool {

@@ -88,17 +88,20 @@ fn follows_from(scope: Scope, code: Code, problem: &ClusterProblem) -> bool {
             let is_named = problem.subject.member == Some(id) || problem.peer == Some(id);
             is_unreachability && (is_named || problem.seen_by.contains(&id))
         }
-        Scope::Backend(address) => code == Code::BackendUnhealthy && backend_of(problem) == Some(address),
+        Scope::Backend(address) => {
+            code == Code::BackendUnhealthy && backend_of(problem).is_some_and(|key| key.address == address)
+        }
         Scope::Server(server) => {
-            code == Code::BackendUnhealthy && problem.subject.backend == Some(server.to_string())
+            let key = BackendKey { address: server.ip(), port: Some(server.port()) };
+            code == Code::BackendUnhealthy && backend_of(problem) == Some(key)
         }
         Scope::Loss => is_instability,
         Scope::Sites => is_unreachability,
     }
 }
 
-fn backend_of(problem: &ClusterProblem) -> Option<IpAddr> {
-    Some(problem.subject.backend.as_ref()?.parse::<BackendKey>().ok()?.address)
+fn backend_of(problem: &ClusterProblem) -> Option<BackendKey> {
+    problem.subject.backend.as_ref()?.parse().ok()
 }
 
 /// The time for which a member was stopped or cut off, and its server with it.

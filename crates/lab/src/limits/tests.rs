@@ -1,22 +1,26 @@
 use std::collections::BTreeSet;
 
-use Action::{AddBackend, FailBackend, Join, Kill, Leave, Loss, MuteSite, Partition, Pause, Reload};
+use Action::{
+    AddBackend, FailBackend, Join, Kill, Leave, Loss, MuteSite, Partition, Pause, Reload, Restart,
+    RestartWith,
+};
 use ErrorKind::{ConnectionRefused, ConnectionReset, TimedOut};
 use Limit::*;
 use Observation::{Refusal, RemoteBackends};
 use Stage::{Connected, Connecting, Served};
 
 use super::*;
+use crate::Mistake::WrongKey;
 
 const HASHED: Service = Service {
     port: 80,
-    has_source_nat: false,
+    method: Method::L2,
     has_least_connections: false,
     is_on_members: false,
     link_delay: Duration::ZERO,
     tolerated_partition: Duration::from_secs(2),
 };
-const SOURCE_NAT: Service = Service { has_source_nat: true, ..HASHED };
+const SOURCE_NAT: Service = Service { method: Method::Snat, ..HASHED };
 const LEAST_CONNECTIONS: Service = Service { has_least_connections: true, ..HASHED };
 const ON_MEMBERS: Service = Service { is_on_members: true, ..HASHED };
 
@@ -25,7 +29,7 @@ const LENGTH: Duration = Duration::from_secs(3);
 /// Each fault is in force for this many milliseconds.
 const IN_FORCE: u64 = 5000;
 
-/// A broken connection and its surroundings. Times are in milliseconds.
+/// A broken connection and its surroundings. Its server has the number 2. Times are in milliseconds.
 #[derive(Clone, Copy, Debug)]
 struct Row<'a> {
     service: Service,
@@ -52,6 +56,8 @@ impl Row<'_> {
         let connection = Connection {
             handshake: at(self.handshake.0)..at(self.handshake.1),
             stage: self.stage,
+            server: (self.stage == Served).then_some(2),
+            waited_from: at(self.handshake.1),
             broke_at: at(self.broke_at),
             error: self.error,
         };
@@ -112,6 +118,13 @@ const WRONG_SIDE_ROW: Row<'_> = Row { service: HASHED, handshake: (19_000, 19_00
 const OVERTAKEN_ROW: Row<'_> = Row {
     stage: Connected,
     faults: &[(11_000, Pause(2, LENGTH)), (17_000, AddBackend(Some(4))), (19_000, Join(Some(5)))],
+    ..YOUNG_ROW
+};
+const RESTARTS_ROW: Row<'_> = Row {
+    service: Service { method: Method::Gue, ..ON_MEMBERS },
+    broke_at: 50_000,
+    error: Some(TimedOut),
+    faults: &[(19_900, Restart(2)), (45_000, RestartWith(WrongKey, 2, LENGTH))],
     ..YOUNG_ROW
 };
 
@@ -185,6 +198,14 @@ fn limit_applies_only_if_all_its_conditions_hold() {
         (Row { faults: &OVERTAKEN_ROW.faults[1..], ..OVERTAKEN_ROW }, None),
         (Row { faults: &OVERTAKEN_ROW.faults[..2], ..OVERTAKEN_ROW }, None),
         (Row { faults: &[(11_000, Pause(2, LENGTH)), (19_000, Join(Some(5)))], ..OVERTAKEN_ROW }, None),
+        //
+        (RESTARTS_ROW, Some(TunnelEndRestarts)),
+        (Row { error: Some(ConnectionReset), ..RESTARTS_ROW }, None),
+        (Row { service: ON_MEMBERS, ..RESTARTS_ROW }, None),
+        (Row { service: Service { method: Method::Gue, ..HASHED }, ..RESTARTS_ROW }, None),
+        (Row { faults: &RESTARTS_ROW.faults[1..], ..RESTARTS_ROW }, None),
+        (Row { faults: &[(19_900, Restart(2)), (45_000, Restart(3))], ..RESTARTS_ROW }, None),
+        (Row { faults: &[(10_000, Restart(2)), (45_000, Restart(2))], ..RESTARTS_ROW }, None),
     ] {
         assert_eq!(row.limit(), expected, "{row:#?}");
     }
@@ -195,6 +216,7 @@ fn limit_applies_only_if_all_its_conditions_hold() {
 fn one_fault_alone_explains_nothing_but_a_merge() {
     let actions = [
         Kill(2),
+        Restart(2),
         Pause(2, LENGTH),
         Partition(2, LENGTH),
         Leave(2),
@@ -207,7 +229,9 @@ fn one_fault_alone_explains_nothing_but_a_merge() {
     let observed = &[(20_500, VERDICT_CHANGE)];
     let mut found = Vec::new();
     for action in actions {
-        for row in [YOUNG_ROW, REPEATED_ROW, TWO_ANSWERS_ROW, REFUSED_ROW, MERGE_ROW, OVERTAKEN_ROW] {
+        for row in
+            [YOUNG_ROW, REPEATED_ROW, TWO_ANSWERS_ROW, REFUSED_ROW, MERGE_ROW, OVERTAKEN_ROW, RESTARTS_ROW]
+        {
             let limit_at = |ms| Row { faults: &[(ms, action)], observed, ..row }.limit();
             found.extend((10_000..22_000).step_by(50).filter_map(limit_at).map(|limit| (action, limit)));
         }

@@ -3,8 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use phalanx_flow::Method;
-
 use super::super::action::Action;
 use super::super::chaos_report::BrokenReport;
 use super::super::draw::{DrawnService, Role};
@@ -90,7 +88,7 @@ impl Lab {
         let connection = connection_of(broken);
         let opened = connection.handshake.start;
         let timeline = &self.facts.timeline;
-        let waited = broken.since.unwrap_or(broken.at)..broken.at;
+        let waited = connection.waited_from..broken.at;
         let in_force = timeline
             .faults()
             .filter(|fault| fault.is_in_force(&connection.handshake) || fault.is_in_force(&waited));
@@ -125,7 +123,7 @@ impl Lab {
         let shares_connections = options.sites > 1 && !options.has_local_sites();
         Service {
             port: drawn.map_or(SERVICE_PORT, |service| service.port),
-            has_source_nat: drawn.map_or(options.method(), |service| service.method) == Method::Snat,
+            method: drawn.map_or(options.method(), |service| service.method),
             has_least_connections: settings.contains("least_connections"),
             is_on_members: drawn.is_some_and(|service| service.role == Role::OnMembers),
             link_delay: if shares_connections { options.site_delay } else { Duration::ZERO },
@@ -135,10 +133,18 @@ impl Lab {
 }
 
 fn connection_of(broken: &Broken) -> Connection {
+    let waited_from = broken.since.unwrap_or(broken.at);
     let (handshake, stage) = match broken.live {
-        None => (broken.since.unwrap_or(broken.at)..broken.at, Stage::Connecting),
+        None => (waited_from..broken.at, Stage::Connecting),
         Some(live) if live.backend.is_none() => (live.since..live.connected, Stage::Connected),
         Some(live) => (live.since..live.connected, Stage::Served),
     };
-    Connection { handshake, stage, broke_at: broken.at, error: broken.error }
+    Connection {
+        handshake,
+        stage,
+        server: broken.backend,
+        waited_from,
+        broke_at: broken.at,
+        error: broken.error,
+    }
 }

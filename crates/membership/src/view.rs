@@ -142,6 +142,11 @@ impl View {
         self.members.binary_search_by_key(&id, |member| member.id).ok().and_then(|at| self.members.get(at))
     }
 
+    /// Returns true if this member has joined or formed a cluster.
+    pub fn has_joined(&self, id: MemberId) -> bool {
+        self.get(id).is_some_and(|member| member.state != MemberState::Joining)
+    }
+
     /// Returns the members that the forwarder bypasses.
     pub fn suspects(&self) -> BTreeSet<MemberId> {
         self.members

@@ -141,6 +141,48 @@ fn member_that_returns_from_isolation_resets_nothing_before_it_finds_its_peer() 
     assert_eq!(answers(&connections), before);
 }
 
+/// Returns services whose check also fails on this member alone while the returned file exists.
+fn services_with_a_local_fault(site: &Site, check_line: &str) -> (String, PathBuf) {
+    let fault = site.directory.path().join("local-fault");
+    let script = format!("test ! -e {} &&", fault.display());
+    (services(site, "all_down = \"refuse\"", &script, &format!("{QUICK}\n{check_line}")), fault)
+}
+
+#[test]
+fn starting_member_neither_resets_nor_drains_before_it_knows_its_peers() {
+    let check = "on_failure = \"reset\"\non_recovery = \"manual\"";
+    let mut site = site(2, false);
+    site.start(&services(&site, "all_down = \"refuse\"", "", &format!("{QUICK}\n{check}")));
+    site.route(&[1]);
+    let connections = site.connect(PORT);
+    site.until_settled();
+
+    // Member 1 answers pings to the VIP, so member 2 forms no cluster of its own.
+    site.kill(2);
+    let mut switch = site.world.router.netlink().expect("netlink");
+    let port = site.host(2).port;
+    let split = LinkFault::Split(v4_addresses([site.host(1).v4].into_iter()));
+    split.begin(&mut switch, port).expect("a filter");
+    let (text, fault) = services_with_a_local_fault(&site, check);
+    site.configure(2, &text);
+    let earlier_log = site.log(2).len();
+    site.spawn(2);
+    until("member 2 lists its services", || site.ask(2, "/v1/services")["services"].is_array());
+    site.until_health(2, 0, ["healthy", "unhealthy"]);
+    std::fs::write(&fault, "").expect("write");
+    site.until_health(2, 0, ["unhealthy"; 2]);
+    // A vote is due every 0.2 s.
+    std::thread::sleep(Duration::from_secs(1));
+    let has_reset = site.log(2)[earlier_log..].contains("resetting its connections");
+
+    std::fs::remove_file(&fault).expect("remove");
+    split.end(&mut switch, port).expect("a filter");
+    site.until_settled();
+    until_health(&site, ["healthy", "unhealthy"]);
+    assert_eq!((has_reset, is_refused(&site)), (false, false));
+    assert_eq!(answers(&connections), [Some(0); FLOWS]);
+}
+
 #[test]
 fn survivor_of_a_pair_still_resets_the_clients_of_a_demoted_primary() {
     let mut site = site(2, false);

@@ -122,7 +122,7 @@ impl MemberServers {
                 .collect(),
             bypassed: self.bypassed.clone(),
             tunnel_senders: has_tunnels.then(|| members.collect()),
-            has_joined: has_joined(file, view),
+            has_joined: view.has_joined(file.member.id),
             cookie: self.cookie,
         });
     }
@@ -131,7 +131,7 @@ impl MemberServers {
     /// know all members yet that send to that server.
     pub(super) fn served_ports(&self, file: &Config, services: &[ServiceSpec], view: &View) -> Vec<Ports> {
         // A Kubernetes node's own proxy serves a packet that bypasses the forwarder.
-        if !has_joined(file, view) || file.node_name().is_some() {
+        if !view.has_joined(file.member.id) || file.node_name().is_some() {
             return Vec::new();
         }
         let is_own = |backend: &BackendSpec| self.addresses.contains(&backend.address);
@@ -317,10 +317,6 @@ impl Presence {
             (_, ServerState::Unchecked) => return None,
         })
     }
-}
-
-fn has_joined(file: &Config, view: &View) -> bool {
-    view.get(file.member.id).is_some_and(|own| own.state != MemberState::Joining)
 }
 
 fn on_members(services: &[ServiceSpec]) -> impl Iterator<Item = (&ServiceSpec, &OnMembers)> {

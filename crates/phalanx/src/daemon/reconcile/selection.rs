@@ -7,7 +7,6 @@ use phalanx_config::ServiceSpec;
 use phalanx_control::slow_start::SlowStart;
 use phalanx_flow::RankedBackend;
 use phalanx_health::{CheckResults, Health, HealthTable, prefers_site};
-use phalanx_membership::MemberState;
 
 use super::inputs::Revision;
 use super::{Inputs, Overlay};
@@ -116,5 +115,5 @@ impl Selection {
 }
 
 fn is_joining(inputs: &Inputs) -> bool {
-    inputs.view.get(inputs.sources.file.member.id).is_none_or(|own| own.state == MemberState::Joining)
+    !inputs.view.has_joined(inputs.sources.file.member.id)
 }

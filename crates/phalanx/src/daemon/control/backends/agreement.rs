@@ -29,6 +29,10 @@ impl Backends {
         if let Some(peer) = self.peer_results.poll_peer(&links.connected()) {
             links.ask(vec![peer], CheckResults(), Finished::CheckResults);
         }
+        // A starting member does not know its peers yet, and a vote without voters would count as unanimous.
+        if !view.has_joined(self.local) {
+            return;
+        }
         if let Some(backends) = self.resets.drain_agreement.poll_query(now) {
             links.ask(cluster.live_peers(self.local), Votes(backends), Finished::DrainVotes);
         }

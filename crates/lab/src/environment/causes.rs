@@ -55,6 +55,8 @@ impl Cause {
             Fault::Block(Channel::HandOffs, ..) => {
                 &[Code::SplitBrain, Code::MemberIsolated, Code::ServiceHandshakesFail]
             }
+            // A peer that probes the member through a third one sends it no copies over QUIC, so hellos stay unanswered.
+            Fault::Block(Channel::Gossip, ..) if self.is_about_host(problem) => &[Code::SeedSilent],
             // The member's own health checks fail now and then.
             Fault::LossyLink(_) => &[Code::BackendUnhealthy],
             // The member hears no other host, and clients fail until the router avoids it.

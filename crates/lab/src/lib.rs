@@ -42,6 +42,7 @@ pub mod router;
 mod runner;
 pub mod scenario;
 pub mod services;
+mod signal_setup;
 pub mod svg;
 mod topology;
 pub mod traffic;

@@ -19,6 +19,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::metrics::ADMIN;
 use super::netns::Netns;
 use super::services::nat_port;
+use super::signal_setup::await_hangup_handling;
 use super::topology::{SERVICE_PORT, nat_gateway};
 
 /// The settings from which the members' configuration files are generated.
@@ -212,9 +213,6 @@ pub struct Member {
 /// The maximum length of a Unix socket path, in bytes (unix(7)).
 const SOCKET_PATH: usize = 107;
 
-/// The time that a new process needs to install its signal handlers. A SIGHUP before that kills it.
-const SIGNAL_SETUP_TIME: Duration = Duration::from_millis(100);
-
 impl Member {
     /// Creates a member that is not running. Its files go in `directory`.
     pub fn new(id: u32, netns: Arc<Netns>, program: &Path, directory: &Path) -> Self {
@@ -357,8 +355,9 @@ impl Member {
 
     /// Sends SIGHUP to reload the configuration. If the process has just started, waits for its signal handlers first.
     pub fn reload(&self) -> Result<()> {
-        let begins = self.started.map(|at| SIGNAL_SETUP_TIME.saturating_sub(at.elapsed()));
-        std::thread::sleep(begins.unwrap_or_default());
+        if let Some((pid, started)) = self.pid().zip(self.started) {
+            await_hangup_handling(pid, started);
+        }
         self.signal(Signal::HUP)
     }
 

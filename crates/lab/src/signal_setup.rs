@@ -34,7 +34,7 @@ mod tests {
 
     #[test]
     fn process_that_starts_slowly_survives_the_signal() {
-        // Builtins start no child, during which a shell would block all signals.
+        // Only builtins: a shell may block all signals while it forks, which would end the wait early.
         let script = "read line; trap 'exit 7' HUP; read line";
         let mut command = Command::new("sh");
         // SAFETY: the closure makes one system call. A shell cannot trap a signal that it inherits as ignored.

@@ -55,7 +55,7 @@ impl Cause {
             Fault::Block(Channel::HandOffs, ..) => {
                 &[Code::SplitBrain, Code::MemberIsolated, Code::ServiceHandshakesFail]
             }
-            // A peer that probes the member through a third one sends it no copies over QUIC, so hellos stay unanswered.
+            // The firewall also drops the hellos between a member and its seed.
             Fault::Block(Channel::Gossip, ..) if self.is_about_host(problem) => &[Code::SeedSilent],
             // The member's own health checks fail now and then.
             Fault::LossyLink(_) => &[Code::BackendUnhealthy],

@@ -126,6 +126,7 @@ mod tests {
                     backend: before.backend_of(source),
                     since: std::time::Instant::now(),
                     connected: std::time::Instant::now(),
+                    previous: None,
                 }
             })
             .collect();

@@ -13,6 +13,7 @@ use serde::{Serialize, Serializer};
 use crate::action::Action;
 use crate::chaos::is_backend_change;
 use crate::services::ServiceChange;
+use crate::traffic::PreviousUse;
 
 mod timeline;
 
@@ -32,6 +33,8 @@ pub(crate) const MERGE: Duration = Duration::from_secs(1);
 const ALONE: Duration = Duration::from_secs(2);
 /// The time after a suspicion in which members hash unknown connections by the previous backend table.
 const PREVIOUS_TABLE: Duration = Duration::from_secs(10);
+/// The time for which members keep the record of an ended connection, with the default `linger`.
+const CLOSING: Duration = Duration::from_secs(76);
 
 /// A limit of the promise that no connection breaks, as the manual states it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,11 +53,13 @@ pub enum Limit {
     HandshakeOvertakesReplication,
     /// The member that ends the tunnel to the connection's server restarted again before the client had retransmitted.
     TunnelEndRestarts,
+    /// The client reused a tuple while the members were partitioned, and the backends had changed since its previous use.
+    ReusedTuple,
 }
 
 impl Limit {
     /// All limits, in the order in which they are tried.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::RefusalDuringHandover,
         Self::YoungConnection,
         Self::RepeatedSyn,
@@ -62,6 +67,7 @@ impl Limit {
         Self::PartitionMerge,
         Self::HandshakeOvertakesReplication,
         Self::TunnelEndRestarts,
+        Self::ReusedTuple,
     ];
 
     /// The limit's name in reports.
@@ -74,6 +80,7 @@ impl Limit {
             Self::PartitionMerge => "partition_merge",
             Self::HandshakeOvertakesReplication => "handshake_overtakes_replication",
             Self::TunnelEndRestarts => "tunnel_end_restarts",
+            Self::ReusedTuple => "reused_tuple",
         }
     }
 
@@ -89,6 +96,7 @@ impl Limit {
                 "contributing/design/decision.md#a-handshake-overtakes-replication"
             }
             Self::TunnelEndRestarts => "reference/floating-ip.md#failures",
+            Self::ReusedTuple => "contributing/design/decision.md#a-client-reuses-a-tuple",
         }
     }
 }
@@ -107,6 +115,7 @@ pub(crate) struct Connection {
     pub(crate) stage: Stage,
     /// The number of its backend, or of the member that runs its server, once the client has received data.
     pub(crate) server: Option<u32>,
+    pub(crate) previous: Option<PreviousUse>,
     /// The start of the wait that failed.
     pub(crate) waited_from: Instant,
     pub(crate) broke_at: Instant,
@@ -150,6 +159,7 @@ pub(crate) fn explain(connection: &Connection, service: Service, timeline: &Time
         Limit::PartitionMerge => case.is_opened_before_merge(),
         Limit::HandshakeOvertakesReplication => case.overtakes_replication(),
         Limit::TunnelEndRestarts => case.is_stalled_by_restarts(),
+        Limit::ReusedTuple => case.meets_previous_record(),
     })
 }
 
@@ -245,6 +255,21 @@ impl Case<'_> {
             && self.service.method == Method::Gue
             && self.error == ErrorKind::TimedOut
             && restarts.count() >= 2
+    }
+
+    fn meets_previous_record(&self) -> bool {
+        let Connection { handshake, server, broke_at, previous: Some(previous), .. } = self.connection else {
+            return false;
+        };
+        let opened_in_split = self.timeline.faults().any(|fault| {
+            let Action::Split(_, length) = fault.action else { return false };
+            overlap(&(fault.applied.start..fault.applied.end + length), handshake)
+        });
+        opened_in_split
+            && self.reached_wrong_backend()
+            && *server != Some(previous.backend)
+            && *broke_at <= previous.until + CLOSING
+            && self.backends_changed(&(previous.since..handshake.end))
     }
 
     /// A backend resets a connection that it does not know. With source NAT, members never guess a backend.

@@ -190,3 +190,27 @@ fn segments_entering_at_the_tuples_previous_site_need_the_invalidation() {
     let scenario = Scenario { used_at: Some(2), reroutes: true, ..Scenario::default() };
     assert!(misrouted(3, scenario).next().is_some());
 }
+
+/// A known limit: a bare ACK may belong to the previous connection, if that one was only half closed.
+#[test]
+fn backup_that_the_syn_bypassed_forwards_an_ack_to_the_previous_backend() {
+    let ack_after_failover = |is_reused: bool, backup_at_syn: Liveness| {
+        let mut rng = Rng(0);
+        let cluster = Cluster::any(&mut rng, 1, false);
+        let mut members: Vec<Member> = (0..MEMBERS).map(|at| cluster.member(&mut rng, at)).collect();
+        members.iter_mut().for_each(|member| member.previous = None);
+        if is_reused {
+            cluster.leave_record(&mut members, 1);
+        }
+        let row = cluster.tables[1][0];
+        let [owner, backup] = [row.owner(), row.backup()].map(|slot| usize::from(slot.0));
+        members[owner].liveness[backup] = backup_at_syn;
+        let syn = follow(&mut members, &SYN, Arrival::WIRE, owner, true);
+        assert_eq!(syn.last, Verdict::Forward(BackendIndex(1)));
+        members[backup].liveness[owner] = Liveness::Suspect;
+        follow(&mut members, &tcp(tcp_flags::ACK), Arrival::WIRE, backup, true).last
+    };
+    assert_eq!(ack_after_failover(true, Liveness::Suspect), Verdict::Forward(BackendIndex(0)));
+    assert_eq!(ack_after_failover(true, Liveness::Alive), Verdict::Forward(BackendIndex(1)));
+    assert_eq!(ack_after_failover(false, Liveness::Suspect), Verdict::Forward(BackendIndex(1)));
+}

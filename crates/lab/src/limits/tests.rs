@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 
 use Action::{
     AddBackend, FailBackend, Join, Kill, Leave, Loss, MuteSite, Partition, Pause, Reload, Restart,
-    RestartWith,
+    RestartWith, Split,
 };
 use ErrorKind::{ConnectionRefused, ConnectionReset, TimedOut};
 use Limit::*;
@@ -35,6 +35,8 @@ struct Row<'a> {
     service: Service,
     handshake: (u64, u64),
     stage: Stage,
+    /// The backend of the tuple's previous connection, and when that one ended. It lasted a second.
+    previous: Option<(u32, u64)>,
     broke_at: u64,
     error: Option<ErrorKind>,
     faults: &'a [(u64, Action)],
@@ -57,6 +59,11 @@ impl Row<'_> {
             handshake: at(self.handshake.0)..at(self.handshake.1),
             stage: self.stage,
             server: (self.stage == Served).then_some(2),
+            previous: self.previous.map(|(backend, ms)| PreviousUse {
+                backend,
+                since: at(ms - 1000),
+                until: at(ms),
+            }),
             waited_from: at(self.handshake.1),
             broke_at: at(self.broke_at),
             error: self.error,
@@ -73,6 +80,7 @@ const YOUNG_ROW: Row<'_> = Row {
     service: HASHED,
     handshake: (19_950, 19_951),
     stage: Served,
+    previous: None,
     broke_at: 20_400,
     error: Some(ConnectionReset),
     faults: &[(19_500, AddBackend(Some(4))), (20_000, Kill(2))],
@@ -103,6 +111,7 @@ const REFUSED_ROW: Row<'_> = Row {
     service: SOURCE_NAT,
     handshake: (20_000, 20_001),
     stage: Connecting,
+    previous: None,
     broke_at: 20_001,
     error: Some(ConnectionRefused),
     faults: &[(19_800, Leave(3))],
@@ -125,6 +134,11 @@ const RESTARTS_ROW: Row<'_> = Row {
     broke_at: 50_000,
     error: Some(TimedOut),
     faults: &[(19_900, Restart(2)), (45_000, RestartWith(WrongKey, 2, LENGTH))],
+    ..YOUNG_ROW
+};
+const REUSED_ROW: Row<'_> = Row {
+    previous: Some((1, 2000)),
+    faults: &[(3000, AddBackend(Some(2))), (19_800, Split(3, Duration::from_secs(1)))],
     ..YOUNG_ROW
 };
 
@@ -206,6 +220,18 @@ fn limit_applies_only_if_all_its_conditions_hold() {
         (Row { faults: &RESTARTS_ROW.faults[1..], ..RESTARTS_ROW }, None),
         (Row { faults: &[(19_900, Restart(2)), (45_000, Restart(3))], ..RESTARTS_ROW }, None),
         (Row { faults: &[(10_000, Restart(2)), (45_000, Restart(2))], ..RESTARTS_ROW }, None),
+        //
+        (REUSED_ROW, Some(ReusedTuple)),
+        (Row { stage: Connected, ..REUSED_ROW }, Some(ReusedTuple)),
+        (Row { previous: None, ..REUSED_ROW }, None),
+        (Row { previous: Some((2, 2000)), ..REUSED_ROW }, None),
+        (Row { previous: Some((1, 10_000)), ..REUSED_ROW }, None),
+        (Row { broke_at: 79_000, ..REUSED_ROW }, None),
+        (Row { handshake: (19_700, 19_701), ..REUSED_ROW }, None),
+        (Row { handshake: (21_000, 21_001), broke_at: 21_200, ..REUSED_ROW }, None),
+        (Row { error: Some(TimedOut), ..REUSED_ROW }, None),
+        (Row { service: SOURCE_NAT, ..REUSED_ROW }, None),
+        (Row { faults: &[(3000, AddBackend(Some(2))), (20_000, Kill(3))], ..REUSED_ROW }, None),
     ] {
         assert_eq!(row.limit(), expected, "{row:#?}");
     }
@@ -219,6 +245,7 @@ fn one_fault_alone_explains_nothing_but_a_merge() {
         Restart(2),
         Pause(2, LENGTH),
         Partition(2, LENGTH),
+        Split(2, LENGTH),
         Leave(2),
         Join(Some(2)),
         Loss(3, LENGTH),
@@ -229,9 +256,16 @@ fn one_fault_alone_explains_nothing_but_a_merge() {
     let observed = &[(20_500, VERDICT_CHANGE)];
     let mut found = Vec::new();
     for action in actions {
-        for row in
-            [YOUNG_ROW, REPEATED_ROW, TWO_ANSWERS_ROW, REFUSED_ROW, MERGE_ROW, OVERTAKEN_ROW, RESTARTS_ROW]
-        {
+        for row in [
+            YOUNG_ROW,
+            REPEATED_ROW,
+            TWO_ANSWERS_ROW,
+            REFUSED_ROW,
+            MERGE_ROW,
+            OVERTAKEN_ROW,
+            RESTARTS_ROW,
+            REUSED_ROW,
+        ] {
             let limit_at = |ms| Row { faults: &[(ms, action)], observed, ..row }.limit();
             found.extend((10_000..22_000).step_by(50).filter_map(limit_at).map(|limit| (action, limit)));
         }

@@ -60,10 +60,14 @@ impl Lab {
     fn explain(&mut self, target: SocketAddr, broken: &Broken) {
         let kind = broken.live.map_or("connecting", |live| live.kind.name());
         let backend = broken.backend.map_or_else(|| "none".to_owned(), |backend| backend.to_string());
+        let previous = broken.live.and_then(|live| live.previous).map_or_else(String::new, |previous| {
+            let ago = broken.at.saturating_duration_since(previous.until).as_secs_f64();
+            format!(", its tuple had backend {} until {ago:.1} s earlier", previous.backend)
+        });
         let port =
             if target == self.world.target() { String::new() } else { format!(" to port {}", target.port()) };
         self.print_progress(&format!(
-            "broken: connection {}{port} ({kind}, backend {backend}): {}",
+            "broken: connection {}{port} ({kind}, backend {backend}{previous}): {}",
             broken.id, broken.cause
         ));
         let Some(live) = broken.live else { return };

@@ -143,6 +143,7 @@ fn connection_of(broken: &Broken) -> Connection {
         handshake,
         stage,
         server: broken.backend,
+        previous: broken.live.and_then(|live| live.previous),
         waited_from,
         broke_at: broken.at,
         error: broken.error,

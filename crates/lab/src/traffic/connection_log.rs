@@ -88,6 +88,19 @@ pub struct Live {
     pub since: Instant,
     /// The time at which the handshake completed.
     pub connected: Instant,
+    /// The latest connection that had the same source and was served.
+    pub previous: Option<PreviousUse>,
+}
+
+/// A connection that has ended, whose address and port the client may use again.
+#[derive(Clone, Copy, Debug)]
+pub struct PreviousUse {
+    /// The backend that served it.
+    pub backend: u32,
+    /// The time at which the client began to connect.
+    pub since: Instant,
+    /// The time at which it ended.
+    pub until: Instant,
 }
 
 /// The backend that a new connection reached.
@@ -165,6 +178,7 @@ struct State {
     /// The start time of each measurement window.
     windows: Vec<Instant>,
     live: HashMap<u64, Live>,
+    previous_uses: HashMap<SocketAddr, PreviousUse>,
     assignments: Vec<Assignment>,
     long_live: u64,
     opened: u64,
@@ -188,6 +202,7 @@ impl Ledger {
             state: Mutex::new(State {
                 windows: vec![Instant::now()],
                 live: HashMap::new(),
+                previous_uses: HashMap::new(),
                 assignments: Vec::new(),
                 long_live: 0,
                 opened: 0,
@@ -237,7 +252,9 @@ impl Ledger {
         let mut state = self.state();
         state.opened += 1;
         state.failures.extend((took >= FAILURE).then(|| start..start + took));
-        state.live.insert(id, Live { kind, source, backend: None, since: start, connected: start + took });
+        let previous = state.previous_uses.get(&source).copied();
+        let live = Live { kind, source, backend: None, since: start, connected: start + took, previous };
+        state.live.insert(id, live);
         let window = state.window_of(start, took);
         if let Some(connects) = state.connects.get_mut(window) {
             connects.push(took);
@@ -383,12 +400,11 @@ impl State {
     }
 
     fn end(&mut self, id: u64) {
-        if let Some(live) = self.live.remove(&id)
-            && live.kind.is_long_lived()
-            && live.backend.is_some()
-        {
-            self.long_live -= 1;
-        }
+        let Some(Live { kind, source, backend: Some(backend), since, .. }) = self.live.remove(&id) else {
+            return;
+        };
+        self.previous_uses.insert(source, PreviousUse { backend, since, until: Instant::now() });
+        self.long_live -= u64::from(kind.is_long_lived());
     }
 }
 
@@ -440,6 +456,22 @@ mod tests {
         assert_eq!((counts.opened, counts.broken, counts.completed), (2, 1, 1));
         assert_eq!((counts.live, counts.long_live), (0, 0));
         assert!(!ledger.broken()[0].by_server);
+    }
+
+    #[test]
+    fn connection_knows_the_previous_backend_of_its_source() {
+        let ledger = Ledger::new();
+        let previous_backend = |id, source| {
+            ledger.note_opened(id, Kind::Short, source, Instant::now(), Duration::ZERO);
+            ledger.note_backend(id, id as u32);
+            let previous = ledger.live()[0].previous;
+            ledger.note_completed(id);
+            previous.map(|previous| previous.backend)
+        };
+        assert_eq!(previous_backend(1, source()), None);
+        assert_eq!(previous_backend(2, source()), Some(1));
+        assert_eq!(previous_backend(3, "198.18.0.2:1001".parse().unwrap()), None);
+        assert_eq!(previous_backend(4, source()), Some(2));
     }
 
     #[test]

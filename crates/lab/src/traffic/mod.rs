@@ -28,7 +28,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow};
 use tokio::sync::watch;
 
-pub use connection_log::{Assignment, Broken, Counts, Kind, Ledger, Live, Second, Window, percentile};
+pub use connection_log::{
+    Assignment, Broken, Counts, Kind, Ledger, Live, PreviousUse, Second, Window, percentile,
+};
 
 use super::netns::Netns;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use phalanx_integration::{Site, until};
 use serde_json::{Value, json};
@@ -51,11 +51,16 @@ fn single_pause_is_reported_with_its_length_by_both_members() {
 #[test]
 fn starved_members_blame_neither_links_nor_firewalls() {
     let mut site = pair();
+    // On a busy machine, a member may have reported its slow join.
+    let started_ms = UNIX_EPOCH.elapsed().expect("a time after 1970").as_millis() as u64;
     starve(&mut site, &[2], 900, 20);
     starve(&mut site, &[1, 2], 2000, 7);
     site.until_settled();
-    let mut codes: BTreeSet<String> =
-        events(&site).iter().filter_map(|event| Some(event["code"].as_str()?.to_owned())).collect();
+    let mut codes: BTreeSet<String> = events(&site)
+        .iter()
+        .filter(|event| event["at_ms"].as_u64().expect("a time") >= started_ms)
+        .filter_map(|event| Some(event["code"].as_str()?.to_owned()))
+        .collect();
     // A peer cannot know of a pause until it has ended.
     codes.remove("member_down");
     assert_eq!(codes, ["member_paused".to_owned()].into());

@@ -6,6 +6,7 @@ pub mod admin;
 mod closed_port;
 pub mod config;
 pub mod conformance;
+pub mod cpu;
 pub mod detection_trial;
 pub mod harness;
 pub mod in_memory;

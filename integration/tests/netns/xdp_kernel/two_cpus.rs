@@ -3,24 +3,17 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Instant;
 
+use phalanx_testkit::cpu::Pinned;
+
 /// Runs both closures at once, each pinned to its own CPU so that the scheduler cannot serialize them.
 pub(super) fn run_on_two_cpus(first: impl FnOnce() + Send, second: impl FnOnce() + Send) {
-    fn pin_to_cpu(cpu: usize) {
-        // SAFETY: all-zero is a valid `cpu_set_t`, and `set` outlives the calls.
-        let result = unsafe {
-            let mut set: libc::cpu_set_t = std::mem::zeroed();
-            libc::CPU_SET(cpu, &mut set);
-            libc::sched_setaffinity(0, size_of_val(&set), &raw const set)
-        };
-        assert_eq!(result, 0, "this test needs two CPUs: {}", std::io::Error::last_os_error());
-    }
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            pin_to_cpu(0);
+            let _pinned = Pinned::to(0);
             first();
         });
         scope.spawn(|| {
-            pin_to_cpu(1);
+            let _pinned = Pinned::to(1);
             second();
         });
     });

@@ -1,20 +1,16 @@
 //! The SYN flood guard.
 
-use std::thread::sleep;
-use std::time::Duration;
-
 use phalanx_flow::{FlowEventKind, FlowFlags, FlowKey, FlowState};
 
 use super::{HANDED, begin, destination, record, take_events};
 use crate::conformance::frames::frame;
 use crate::conformance::world::{World, backends, ip, key};
 use crate::conformance::{Harness, Start};
+use crate::cpu::Pinned;
 
 /// The guard's rate in these cases, and a burst that exceeds it even on a slow machine or across two periods.
 const RATE: u32 = 10;
 const BURST: u16 = 160;
-/// Two of the guard's periods. A CPU that gets no SYNs considers the guard active for that long.
-const ACTIVE_FOR: Duration = Duration::from_millis(2_100);
 
 /// The ways in which a SYN reaches its owner: in each address family, from the wire and in a hand-off.
 const PATHS: [Path; 4] = [
@@ -70,10 +66,10 @@ pub(super) fn only_above_the_rate(start: &mut Start<'_>) {
         assert_eq!(harness.forwarder().counters().syns_unrecorded, unrecorded);
     }
     assert_eq!(harness.forwarder().counters().table_full, 0);
-    // Each CPU may apply a new rate a few SYNs late, and the two bursts may pass different CPUs.
+    // Each CPU applies a new rate a few of its own SYNs late, so both bursts must pass the same CPU.
+    let _pinned = Pinned::to_current();
     harness.forwarder().set_syn_flood_rate(0);
     PATHS[0].burst(&mut *harness, 3_000);
-    sleep(ACTIVE_FOR);
     assert_eq!(PATHS[0].burst(&mut *harness, 4_000), 0);
 }
 

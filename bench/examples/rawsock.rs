@@ -35,6 +35,7 @@ use phalanx_forwarder::{
 };
 use phalanx_forwarder_rawsock::{Config, RawsockForwarder};
 use phalanx_netlink::{Address, BpfFilter, BpfInstruction, Mac, Netlink, Veth};
+use phalanx_testkit::cpu::Pinned;
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -106,12 +107,12 @@ fn main() -> Result<()> {
         let macs = paths.each_ref().map(|path| path.ingress_mac);
         thread::spawn(move || -> Result<()> {
             enter(&offering)?;
-            pin(0)?;
+            let _pinned = Pinned::to(0);
             generate(&load, interfaces, macs)
         })
     };
     // Threads started from here on inherit this CPU affinity.
-    pin(1)?;
+    let on_forwarders_cpu = Pinned::to(1);
     let forwarder = start_forwarder(&paths[1])?;
     let reference_thread = Arc::new(AtomicU32::new(0));
     let reference = {
@@ -127,8 +128,9 @@ fn main() -> Result<()> {
         let load = Arc::clone(&load);
         thread::spawn(move || run_gate(&load))
     };
+    drop(on_forwarders_cpu);
     // This thread only sleeps and reads counters. It shares the generator's CPU, and enters the sink's namespace.
-    pin(0)?;
+    let _pinned = Pinned::to(0);
     enter(&sinking)?;
     let mut netlink = Netlink::open()?;
     for path in &paths {
@@ -637,16 +639,6 @@ fn new_namespace() -> Result<OwnedFd> {
 fn enter(netns: &OwnedFd) -> Result<()> {
     // SAFETY: setns changes only the calling thread.
     succeeded(unsafe { libc::setns(netns.as_raw_fd(), libc::CLONE_NEWNET) })
-}
-
-/// Pins the calling thread to one CPU.
-fn pin(cpu: usize) -> Result<()> {
-    // SAFETY: all zeros is a valid, empty `cpu_set_t`.
-    let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
-    // SAFETY: the CPU number is far below the size of the set.
-    unsafe { libc::CPU_SET(cpu, &mut set) };
-    // SAFETY: the pointer and length are those of `set`.
-    succeeded(unsafe { libc::sched_setaffinity(0, size_of_val(&set), &raw const set) })
 }
 
 /// The calling thread's ID.

@@ -7,9 +7,10 @@ use std::time::Duration;
 use aya::Ebpf;
 use aya::maps::{Array, MapData, ProgramArray};
 use aya::programs::{ProgramFd, TestRun as _, Xdp};
+use phalanx_testkit::cpu::Pinned;
 
 use crate::abi::Config;
-use crate::testbed::{OBJECT, Subject, pin_to, program_mut, take};
+use crate::testbed::{OBJECT, Subject, program_mut, take};
 use crate::{Result, TestInput};
 
 const HARNESS: &str = "harness_in";
@@ -39,14 +40,16 @@ impl Contender {
         let mut config = self.config.borrow_mut();
         config.set(0, Config { state: 1, ..test_input.config }, 0)?;
         thread::scope(|scope| {
-            let contender =
-                scope.spawn(|| pin_to(0).map(|()| harness.test_run(test_input.options(PACKETS)).map(drop)));
+            let contender = scope.spawn(|| {
+                let _pinned = Pinned::to(0);
+                harness.test_run(test_input.options(PACKETS)).map(drop)
+            });
             while config.get(&0, 0)?.state == 1 && !contender.is_finished() {
                 thread::sleep(Duration::from_millis(1));
             }
             let measured = measure();
             let was_beside = !contender.is_finished();
-            contender.join().map_err(|_| "the second CPU's thread panicked")???;
+            contender.join().map_err(|_| "the second CPU's thread panicked")??;
             if was_beside { Ok(measured) } else { Err("the second CPU finished too early".into()) }
         })
     }

@@ -18,10 +18,11 @@ use std::time::{Duration, Instant};
 
 use aya::programs::{ProgramError, TestRun, TestRunAttrs, TestRunOptions, Xdp};
 use phalanx_testkit::conformance::frames::frame;
+use phalanx_testkit::cpu::Pinned;
 
 use crate::abi::{Config, DIRECT, HANDED_OFF};
 use crate::report::Report;
-use crate::testbed::{Subject, Testbed, pin_to};
+use crate::testbed::{Subject, Testbed};
 
 #[path = "../../../crates/forwarder-xdp/bench/abi.rs"]
 mod abi;
@@ -231,7 +232,7 @@ fn main() -> Result<()> {
         );
     }
     // Use the last CPU, because the first one handles most interrupts.
-    pin_to(std::thread::available_parallelism()?.get() - 1)?;
+    let _pinned = Pinned::to(std::thread::available_parallelism()?.get() - 1);
     if objects.is_empty() {
         objects.push(None);
     }

@@ -278,17 +278,6 @@ fn program_info(forwarder: &XdpForwarder) -> Result<ProgramInfo> {
     Ok(found.ok_or("the program is not loaded")?)
 }
 
-/// Pins the calling thread to a CPU.
-pub(crate) fn pin_to(cpu: usize) -> std::io::Result<()> {
-    // SAFETY: `cpu_set_t` is a plain bit set, for which zero is valid, and it outlives the call.
-    let result = unsafe {
-        let mut set: libc::cpu_set_t = std::mem::zeroed();
-        libc::CPU_SET(cpu, &mut set);
-        libc::sched_setaffinity(0, size_of_val(&set), &raw const set)
-    };
-    if result == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
-}
-
 fn create_veth_pairs() -> Result<Vec<(u32, u32)>> {
     let mut netlink = Netlink::open()?;
     let mut pairs = Vec::new();

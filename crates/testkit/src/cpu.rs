@@ -1,4 +1,4 @@
-//! Pins a thread to one CPU, for tests of the state that the kernel keeps per CPU.
+//! Pins a thread to one CPU, for benchmarks and for tests of per-CPU state.
 
 use rustix::thread::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity};
 
@@ -14,7 +14,8 @@ impl Pinned {
         let allowed_before = sched_getaffinity(None).expect("the thread's CPUs");
         let mut only = CpuSet::new();
         only.set(cpu);
-        sched_setaffinity(None, &only).unwrap_or_else(|error| panic!("this test needs CPU {cpu}: {error}"));
+        sched_setaffinity(None, &only)
+            .unwrap_or_else(|error| panic!("cannot pin a thread to CPU {cpu}: {error}"));
         Self { allowed_before }
     }
 

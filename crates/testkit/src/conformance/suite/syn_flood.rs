@@ -66,7 +66,7 @@ pub(super) fn only_above_the_rate(start: &mut Start<'_>) {
         assert_eq!(harness.forwarder().counters().syns_unrecorded, unrecorded);
     }
     assert_eq!(harness.forwarder().counters().table_full, 0);
-    // Each CPU applies a new rate a few of its own SYNs late, so both bursts must pass the same CPU.
+    // The BPF program reads the rate per CPU, once per batch of SYNs, so both bursts must use the same CPU.
     let _pinned = Pinned::to_current();
     harness.forwarder().set_syn_flood_rate(0);
     PATHS[0].burst(&mut *harness, 3_000);

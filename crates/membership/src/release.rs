@@ -25,6 +25,8 @@ impl Release {
     pub const V0_7: Self = Self::new(0, 7);
     /// The first release whose health checks can name an HTTP method, or a file to send.
     pub const V0_8: Self = Self::new(0, 8);
+    /// The first release with `single_primary` and `health.connect_timeout`, and whose members withdraw their votes.
+    pub const V0_9: Self = Self::new(0, 9);
 
     const fn new(major: u32, minor: u32) -> Self {
         Self { major, minor }

@@ -36,6 +36,8 @@ pub struct CheckKey {
     pub retry_interval: Duration,
     /// The time limit of a check.
     pub timeout: Duration,
+    /// The part of `timeout` in which the check's TCP connection must be established.
+    pub connect_timeout: Duration,
 }
 
 impl CheckKey {
@@ -73,6 +75,7 @@ impl ServiceSpec {
             interval: health.interval,
             retry_interval: health.retry_interval,
             timeout: health.timeout,
+            connect_timeout: health.connect_timeout,
         })
     }
 }
@@ -174,6 +177,7 @@ mod tests {
             |service| service.health.as_mut().unwrap().interval *= 2,
             |service| service.health.as_mut().unwrap().retry_interval /= 2,
             |service| service.health.as_mut().unwrap().timeout /= 2,
+            |service| service.health.as_mut().unwrap().connect_timeout /= 2,
             |service| {
                 service.health.as_mut().unwrap().kind = HealthKind::Http {
                     tls: false,

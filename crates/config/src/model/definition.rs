@@ -94,9 +94,16 @@ pub struct ServiceDefinition {
     /// If true, the check is meant to pass on only one server, such as a database's primary. The others' failures are then
     /// no problem while one passes. With `backends = "members"`, `phalanx wait --safe` does not wait for a second.
     ///
-    /// Default: `false`.
+    /// Default: the value of `single_primary`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub primary_only: Option<bool>,
+    /// If true, new connections wait while several undrained backends pass the check, so that a database gets no second
+    /// writer. Open connections continue. It implies `primary_only`, and needs TCP, `[service.health]` and backends in
+    /// `[[service.backend]]`.
+    ///
+    /// Default: `false`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub single_primary: Option<bool>,
     /// If true, the check is meant to fail on a database's primary, so that failure is no problem.
     ///
     /// Default: `false`.
@@ -433,6 +440,12 @@ pub struct HealthDefinition {
     /// Default: `"1s"`, or `interval` if that is shorter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timeout: Option<String>,
+    /// Only for checks over TCP: the time limit for establishing the connection. It is part of `timeout`, and must not
+    /// exceed it. A short limit detects a dead machine early, while a busy server has all of `timeout` to reply.
+    ///
+    /// Default: the value of `timeout`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub connect_timeout: Option<String>,
     /// Consecutive successes that make a backend healthy again.
     ///
     /// Default: `2`.

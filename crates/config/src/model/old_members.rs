@@ -53,6 +53,7 @@ impl ServiceSpec {
             bgp: _,
             health: _,
             role: _,
+            single_primary: _,
             on_members: _,
             backends: _,
         } = self;
@@ -123,6 +124,12 @@ impl ServiceSpec {
                 ),
                 "an HTTP check's method",
             ),
+            (Release::V0_9, self.single_primary, "single_primary"),
+            (
+                Release::V0_9,
+                self.checks().any(|check| check.connect_timeout != check.timeout),
+                "connect_timeout",
+            ),
         ];
         features.into_iter().filter_map(|(release, is_used, setting)| is_used.then_some((release, setting)))
     }
@@ -179,6 +186,28 @@ mod tests {
             let message = with(&sticky, version).expect("a refusal");
             assert!(message.contains("affinity") && message.contains("member 2 (10.0.0.2)"), "{message}");
             assert!(!message.contains("member 1"), "{message}");
+        }
+    }
+
+    #[test]
+    fn settings_of_0_9_are_held_back_from_0_8() {
+        let plain = ServiceSpec { role: Some(DatabaseRole::Primary), ..checked().services.remove(0) };
+        let mut check = plain.health.clone().unwrap();
+        check.connect_timeout /= 2;
+        let mut with_own_check = plain.clone();
+        with_own_check.backends[0].health = Some(Box::new(check.clone()));
+        let with = |service: &ServiceSpec, version| {
+            unsupported_setting([service], [(2, [10, 0, 0, 2].into(), version)].into_iter())
+        };
+        assert_eq!(with(&plain, "0.8.0"), None);
+        for (setting, service) in [
+            ("single_primary", ServiceSpec { single_primary: true, ..plain.clone() }),
+            ("connect_timeout", ServiceSpec { health: Some(check), ..plain }),
+            ("connect_timeout", with_own_check),
+        ] {
+            let message = with(&service, "0.8.0").expect(setting);
+            assert!(message.contains(&format!("uses {setting}, which needs version 0.9")), "{message}");
+            assert_eq!(with(&service, "0.9.0"), None);
         }
     }
 

@@ -137,8 +137,11 @@ pub struct ServiceSpec {
     pub bgp: RouteAttributes,
     /// The health check of the backends that have none of their own. Unchecked backends count as healthy.
     pub health: Option<HealthSpec>,
-    /// The role that the health check selects, from `primary_only` and `replicas_only`. Default none.
+    /// The role that the health check selects, from `primary_only`, `single_primary` and `replicas_only`. Default none.
     pub role: Option<DatabaseRole>,
+    /// If true, new connections wait while several backends pass as the primary; default false. It implies
+    /// [`DatabaseRole::Primary`], TCP, a check in `health`, and listed backends.
+    pub single_primary: bool,
     /// Present with `backends = "members"`. The daemon then fills `backends` in.
     pub on_members: Option<OnMembers>,
     /// The service's backends, in the order of their definition. Without any, its packets are dropped.
@@ -157,7 +160,7 @@ pub struct Previous {
 /// The servers on which a service's health check is meant to pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DatabaseRole {
-    /// Only one: `primary_only`.
+    /// Only one: `primary_only` or `single_primary`.
     Primary,
     /// All but one: `replicas_only`.
     Replica,
@@ -300,6 +303,9 @@ pub struct HealthSpec {
     pub retry_interval: Duration,
     /// The time limit of a check: 10 ms to 1 min, default the lesser of 1 s and the interval.
     pub timeout: Duration,
+    /// The part of `timeout` in which a check's TCP connection must be established: 10 ms to `timeout`, default
+    /// `timeout`. It equals `timeout` for a check that opens no TCP connection.
+    pub connect_timeout: Duration,
     /// Consecutive successful checks after which a backend is healthy again: 1 to 100, default 2.
     pub rise: u32,
     /// Consecutive failed checks after which a backend is unhealthy: 1 to 100, default 3.
@@ -516,6 +522,7 @@ impl ServiceSpec {
             bgp: RouteAttributes::default(),
             health: None,
             role: None,
+            single_primary: false,
             on_members: None,
             backends: Vec::new(),
         }

@@ -161,6 +161,7 @@ fn service(service: &ServiceSpec) -> String {
         bgp: _,
         health: _,
         role: _,
+        single_primary: _,
         on_members: _,
         backends: _,
     } = service;
@@ -197,6 +198,8 @@ fn service(service: &ServiceSpec) -> String {
         service.is_stateless.then(|| "stateless".to_owned()),
         service.source.map(|prefix| format!("source {prefix}")),
         (!spares.is_empty()).then(|| format!("first spare {:016x}", digest("spares", &spares.join(" ")))),
+        // One member without it would give both primaries connections.
+        service.single_primary.then(|| "single primary".to_owned()),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }

@@ -85,7 +85,9 @@ impl Defaults {
             preempt: on_members.and_then(|own| self.field(own.preempt, true)),
             group: on_members.and_then(|own| own.group.clone()),
             takeover_delay: on_members.and_then(|own| self.duration(own.takeover_delay, Duration::ZERO)),
+            // Also written beside `single_primary`, for clients that know only this field.
             primary_only: self.field(service.is_primary_only(), false),
+            single_primary: self.field(service.single_primary, false),
             replicas_only: self.field(service.role == Some(crate::DatabaseRole::Replica), false),
             on_move: on_members.and_then(|own| self.field(own.on_move, OnMove::Keep)),
             interface: service.interface.clone(),
@@ -159,6 +161,9 @@ impl Defaults {
             interval: self.duration(health.interval, defaults::CHECK_INTERVAL),
             retry_interval: self.duration(health.retry_interval, health.interval),
             timeout: self.duration(health.timeout, defaults::check_timeout(health.interval)),
+            connect_timeout: self
+                .duration(health.connect_timeout, health.timeout)
+                .filter(|_| health.kind.protocol() == Some(Protocol::Tcp)),
             rise: self.field(health.rise, defaults::RISE),
             fall: self.field(health.fall, defaults::FALL),
             on_failure: self.field(health.on_failure, OnFailure::default()),

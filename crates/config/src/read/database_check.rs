@@ -3,9 +3,9 @@
 use toml::de::DeValue;
 
 use crate::error::ConfigErrorKind as Kind;
-use crate::syntax::toml_reader::Section;
+use crate::syntax::toml_reader::{At, Section};
 use crate::syntax::values::{self, Read};
-use crate::{DatabaseRole, ServiceSpec};
+use crate::{DatabaseRole, Protocol, ServiceSpec};
 
 /// The longest name that MariaDB accepts for a user. The other limits are lower.
 const MAX_BYTES: usize = 128;
@@ -22,18 +22,52 @@ pub(crate) fn name(value: &DeValue<'_>) -> Read<String> {
     Ok(text.to_owned())
 }
 
-/// Reads `primary_only` and `replicas_only`. `service` must have its checks.
+/// Reads `single_primary`. `service` must have its check and `on_members`.
+pub(crate) fn single_primary(section: &mut Section<'_, '_>, service: &ServiceSpec) -> bool {
+    const KEY: &str = "single_primary";
+    let Some(At { value: true, line }) = section.take(KEY, values::boolean) else { return false };
+    if service.protocol == Protocol::Udp {
+        let message = "applies only with protocol = \"tcp\", because it works by ignoring SYNs: write primary_only instead";
+        section.fail(line, KEY, Kind::Conflict, message);
+    } else if service.on_members.is_some() {
+        let message = "does not work with backends = \"members\", where each member checks only its own server: write \
+            primary_only and active = \"one\" instead, or list the servers in [[service.backend]]";
+        section.fail(line, KEY, Kind::Conflict, message);
+    } else if service.health.is_none() {
+        // The backends' own checks are not enough: one that is added later may have none, and would always be healthy.
+        let message =
+            "only a check of every backend can tell which server is the primary: add [service.health]";
+        section.fail(line, KEY, Kind::Conflict, message);
+    }
+    true
+}
+
+/// Reads `primary_only` and `replicas_only`. `service` must have its checks and `single_primary`.
 pub(crate) fn role(section: &mut Section<'_, '_>, service: &ServiceSpec) -> Option<DatabaseRole> {
+    let primary = section.take("primary_only", values::boolean);
+    let replicas = section.take("replicas_only", values::boolean).filter(|at| at.value);
+    if service.single_primary {
+        if let Some(At { value: false, line }) = primary {
+            let message = "single_primary implies primary_only = true: remove this or single_primary";
+            section.fail(line, "primary_only", Kind::Conflict, message);
+        }
+        if let Some(At { line, .. }) = replicas {
+            let message = "a check selects the primary or the replicas: remove this or single_primary";
+            section.fail(line, "replicas_only", Kind::Conflict, message);
+        }
+        return Some(DatabaseRole::Primary);
+    }
     let mut role = None;
-    for (key, selected) in [("primary_only", DatabaseRole::Primary), ("replicas_only", DatabaseRole::Replica)]
+    for (key, field, selected) in
+        [("primary_only", primary, DatabaseRole::Primary), ("replicas_only", replicas, DatabaseRole::Replica)]
     {
-        let Some(field) = section.take(key, values::boolean).filter(|at| at.value) else { continue };
+        let Some(At { value: true, line }) = field else { continue };
         if role.is_some() {
             let message = "a check selects the primary or the replicas: remove this or primary_only";
-            section.fail(field.line, key, Kind::Conflict, message);
+            section.fail(line, key, Kind::Conflict, message);
         } else if service.checks().next().is_none() {
             let message = "only a check can tell which server is the primary: add [service.health]";
-            section.fail(field.line, key, Kind::Conflict, message);
+            section.fail(line, key, Kind::Conflict, message);
         }
         role = Some(selected);
     }

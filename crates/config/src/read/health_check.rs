@@ -1,5 +1,8 @@
 //! Reads `[service.health]` and `[service.backend.health]`.
 
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
 use phalanx_flow::Method;
 use toml::de::DeValue;
 
@@ -10,6 +13,7 @@ use crate::model::definition::CheckProtocol::{
 };
 use crate::model::server_name::server_name;
 use crate::model::service_spec::defaults;
+use crate::model::to_definition::duration_text;
 use crate::read::service_fields::Parent;
 use crate::read::{database_check, dns_check, exchange_check, http_check, response_check, script_check};
 use crate::syntax::toml_reader::{At, Section};
@@ -30,6 +34,9 @@ const KINDS: &[(&str, CheckProtocol)] = &[
     ("postgres", Postgres),
     ("script", Script),
 ];
+
+/// The valid values of `timeout` and `connect_timeout`.
+const TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(10)..=MINUTE;
 
 /// Reads the `health` subsection of a service or a backend, if there is one.
 pub(crate) fn read(
@@ -89,14 +96,19 @@ pub(crate) fn read(
         fields.script(service.name, user, host),
     ];
     let interval = section.duration("interval", 100 * MS..=10 * MINUTE, defaults::CHECK_INTERVAL);
-    let timeout = section.duration("timeout", 10 * MS..=MINUTE, defaults::check_timeout(interval.value));
+    let timeout = section.take("timeout", |value| values::duration(value, TIMEOUTS)).map(|at| at.value);
+    let has_invalid_timeout = timeout.is_none() && section.skip("timeout").is_some();
+    let timeout = timeout.unwrap_or_else(|| defaults::check_timeout(interval.value));
+    let kind = kinds.into_iter().flatten().next().unwrap_or(HealthKind::Tcp);
+    let connect_timeout = connect_timeout(&mut section, &kind, (!has_invalid_timeout).then_some(timeout));
     let health = HealthSpec {
-        kind: kinds.into_iter().flatten().next().unwrap_or(HealthKind::Tcp),
+        kind,
         target: target.map_or(default_target, |at| at.value),
         port,
         interval: interval.value,
         retry_interval: section.duration("retry_interval", 100 * MS..=10 * MINUTE, interval.value).value,
-        timeout: timeout.value,
+        timeout,
+        connect_timeout: connect_timeout.unwrap_or(timeout),
         rise: section.integer("rise", 1..=100, defaults::RISE),
         fall: section.integer("fall", 1..=100, defaults::FALL),
         on_failure: section.choice("on_failure", &[("keep", OnFailure::Keep), ("reset", OnFailure::Reset)]),
@@ -105,6 +117,28 @@ pub(crate) fn read(
     };
     section.finish();
     Some(health)
+}
+
+/// Reads `connect_timeout`. `timeout` is `None` if that field is invalid, so that it causes only one error.
+fn connect_timeout(
+    section: &mut Section<'_, '_>,
+    kind: &HealthKind,
+    timeout: Option<Duration>,
+) -> Option<Duration> {
+    const KEY: &str = "connect_timeout";
+    let At { value, line } = section.take(KEY, |value| values::duration(value, TIMEOUTS))?;
+    if kind.protocol() != Some(Protocol::Tcp) {
+        let message =
+            "this check opens no TCP connection: remove the field, and limit the whole check with timeout";
+        section.fail(line, KEY, Kind::Conflict, message);
+    } else if let Some(timeout) = timeout.filter(|timeout| value > *timeout) {
+        let message = format!(
+            "exceeds timeout, which is {} and includes connecting: lower this field, or raise timeout",
+            duration_text(timeout)
+        );
+        section.fail(line, KEY, Kind::Conflict, message);
+    }
+    Some(value)
 }
 
 /// Reads the fields that apply only to some kinds. A kind's method returns `None` if the check is of another kind.

@@ -161,9 +161,11 @@ pub(crate) fn service(
         bgp: super::bgp::subsection(section),
         health,
         role: None,
+        single_primary: false,
         on_members,
         backends,
     };
+    service.single_primary = database_check::single_primary(section, &service);
     service.role = database_check::role(section, &service);
     super::balance::read(section, &mut service);
     let source = super::source_prefix::read(section, &service, host);

@@ -58,7 +58,8 @@ const FIELDS: &[(&[&str], &str)] = &[
     (&["connect_ip"], "write target = \"backend\" in [service.health] to check the backend's own address"),
     (&["delay_loop", "inter"], "write interval, in [service.health]"),
     (&["delay_before_retry", "fastinter"], "write retry_interval, in [service.health]"),
-    (&["connect_timeout", "misc_timeout"], "write timeout, in [service.health]"),
+    (&["connect_timeout"], "write timeout for the whole check, or connect_timeout, in [service.health]"),
+    (&["misc_timeout"], "write timeout, in [service.health]"),
     (&["connect_port", "check_port", "checkport"], "write port, in [service.health]"),
     (&["retry", "retries", "nb_get_retry"], "write fall, in [service.health]"),
     (

@@ -27,7 +27,7 @@ fragment = true
 local_percent = 7
 spares = "first"
 all_down = "withdraw"
-health = { kind = "https", method = "OPTIONS", port = 53, path = "/a\"b", host = "x.example", target = "backend", expect_status = [204, "300-399"], expect_body = "o\nk", expect_md5 = "D41D8CD98F00B204E9800998ECF8427E", interval = "300ms", timeout = "1s", rise = 7, fall = 7, on_failure = "reset", on_recovery = "manual", retry_interval = "200ms" }
+health = { kind = "https", method = "OPTIONS", port = 53, path = "/a\"b", host = "x.example", target = "backend", expect_status = [204, "300-399"], expect_body = "o\nk", expect_md5 = "D41D8CD98F00B204E9800998ECF8427E", interval = "300ms", timeout = "1s", connect_timeout = "250ms", rise = 7, fall = 7, on_failure = "reset", on_recovery = "manual", retry_interval = "200ms" }
 backend = [{ address = "10.0.2.21", name = "dns1", weight = 0, drain = true, spare = true, site = "a", health = { kind = "dns", query_name = "example.org", query_type = "AAAA" } }]
 [[service]]
 name = "nat"
@@ -63,6 +63,7 @@ name = "all"
 address = "192.0.2.1"
 port = "all"
 method = "l2"
+single_primary = true
 health = { kind = "tcp", port = 21 }
 [[service]]
 name = "exchanges"

@@ -87,10 +87,38 @@ fn invalid_fields_get_advice() {
         ("mysql", "user = \"a\\u0000\"", "without control characters"),
         ("mysql", "user = \"a\"\ndatabase = \"b\"", "only with kind = \"postgres\""),
         ("postgres", "database = \"\"", "1 to 128 bytes"),
+        ("http", "connect_timeout = \"1001ms\"", "exceeds timeout, which is 1s"),
+        ("http", "interval = \"500ms\"\nconnect_timeout = \"1s\"", "exceeds timeout, which is 500ms"),
+        ("http", "timeout = \"2m\"\nconnect_timeout = \"5s\"", "service.health.timeout"),
+        ("http", "connect_timeout = \"9ms\"", "10ms"),
+        ("udp", "port = 1\nconnect_timeout = \"1s\"", "opens no TCP connection"),
+        ("script", "command = [\"/bin/check\"]\nconnect_timeout = \"1s\"", "opens no TCP connection"),
     ] {
         let error = single_error(BACKEND, &with_health(&format!("kind = \"{kind}\"\n{line}")));
         assert!(error.contains(words), "{line}: {error}");
     }
+}
+
+#[test]
+fn connect_timeout_defaults_to_timeout() {
+    for (line, seconds, exported) in [
+        ("", 10, json!(null)),
+        ("connect_timeout = \"10s\"", 10, json!(null)),
+        ("connect_timeout = \"2s\"", 2, json!("2s")),
+    ] {
+        let service = service(&format!("kind = \"http\"\ntimeout = \"10s\"\n{line}"));
+        let key = service.check_key(&service.backends[0]).unwrap();
+        assert_eq!((key.timeout.as_secs(), key.connect_timeout.as_secs()), (10, seconds), "{line}");
+        assert_eq!(json!(service.definition())["health"]["connect_timeout"], exported, "{line}");
+    }
+}
+
+#[test]
+fn dns_check_has_a_connect_timeout_only_over_tcp() {
+    let health = "kind = \"dns\"\nconnect_timeout = \"200ms\"";
+    assert_eq!(service(health).health.unwrap().connect_timeout.as_millis(), 200);
+    let error = single_error(BACKEND, &format!("protocol = \"udp\"\n{}", with_health(health)));
+    assert!(error.contains("opens no TCP connection"), "{error}");
 }
 
 #[test]

@@ -283,6 +283,44 @@ fn previous_is_another_machine_of_a_tcp_service() {
 }
 
 #[test]
+fn single_primary_implies_primary_only() {
+    let roles = |lines: &str| {
+        let service = service(&format!("{lines}\nhealth = {{ kind = \"tcp\" }}"));
+        (service.single_primary, service.is_primary_only())
+    };
+    assert_eq!(roles("single_primary = true"), (true, true));
+    assert_eq!(roles("single_primary = true\nprimary_only = true\nreplicas_only = false"), (true, true));
+    assert_eq!(roles("single_primary = false\nprimary_only = true"), (false, true));
+    assert_eq!(roles("single_primary = false"), (false, false));
+}
+
+#[test]
+fn single_primary_is_refused_where_it_cannot_work() {
+    const CHECK: &str = "health = { kind = \"tcp\", port = 80 }";
+    let own_check = format!("backend = [{{ address = \"10.0.2.21\", {CHECK} }}]");
+    for (line, check, field, words) in [
+        ("primary_only = false", CHECK, "primary_only", "remove this or single_primary"),
+        ("replicas_only = true", CHECK, "replicas_only", "remove this or single_primary"),
+        ("protocol = \"udp\"", CHECK, "single_primary", "only with protocol = \"tcp\""),
+        ("backends = \"members\"", CHECK, "single_primary", "active = \"one\" instead"),
+        ("primary_only = true", "", "single_primary", "add [service.health]"),
+        (&own_check, "", "single_primary", "add [service.health]"),
+    ] {
+        assert_refused(&[&format!("single_primary = true\n{line}\n{check}")], field, words);
+    }
+}
+
+#[test]
+fn members_must_agree_on_single_primary() {
+    let digest = |line: &str| {
+        let config = good(&file(&[&format!("{line}\nhealth = {{ kind = \"tcp\" }}")]));
+        config.shared_settings(&config.services).services
+    };
+    assert_ne!(digest("single_primary = true"), digest("primary_only = true"));
+    assert_eq!(digest("single_primary = false"), digest(""));
+}
+
+#[test]
 fn each_new_setting_is_a_new_feature_and_changes_both_digests() {
     let config = |lines: &str| {
         let backend = if lines.contains("backend") { "" } else { "backend = [{ address = \"10.0.2.21\" }]" };
@@ -332,6 +370,9 @@ fn digests_without_new_settings_are_those_of_the_last_release() {
         (config.shared_settings(&config.services).services.0, config.cluster_digests().backends)
     };
     assert_eq!(digests(SMALL), (0xe801_a76d_e753_0904, 0x255f_98f8_1370_850b));
+    // No release has had the role or a check's timeout in its digests.
+    let role = "primary_only = true\nhealth = { kind = \"http\", timeout = \"5s\" }\n[[service.backend]]";
+    assert_eq!(digests(&SMALL.replace("[[service.backend]]", role)), digests(SMALL));
     assert_eq!(
         digests(&SMALL.replace("192.0.2.1", "2001:db8::1").replace("ipip", "gue")),
         (0xeb11_a3e2_7395_eb28, 0x1abf_cafb_015e_9b3a)

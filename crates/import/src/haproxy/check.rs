@@ -30,6 +30,8 @@ pub(crate) struct Check {
     pub(crate) interval: Duration,
     pub(crate) retry_interval: Duration,
     pub(crate) timeout: Duration,
+    /// At most `timeout`.
+    pub(crate) connect_timeout: Duration,
     pub(crate) rise: u32,
     pub(crate) fall: u32,
     pub(crate) ends_connections: bool,
@@ -57,16 +59,10 @@ pub(super) fn of_server(
         note_tls(server, probe, sni.as_deref(), notes)?;
     }
     let interval = time("inter")?.unwrap_or(INTERVAL);
-    // `timeout check` begins once the check is connected. Without it, the whole check may take `inter`.
-    let timeout = match proxy.check_timeout {
-        None => interval,
-        Some(_) if **probe == Probe::Tcp => {
-            proxy.connect_timeout.map_or(interval, |timeout| timeout.min(interval))
-        }
-        Some(timeout) => timeout,
-    };
+    let (timeout, connect_timeout) = time_limits(proxy, probe, interval);
     let intervals = Duration::from_millis(100)..=Duration::from_secs(600);
     let timeouts = Duration::from_millis(10)..=Duration::from_secs(60);
+    let timeout = values::limited(timeout, timeouts.clone(), "the check's timeout", location, notes);
     Ok(Check {
         probe: Rc::clone(probe),
         tls,
@@ -80,11 +76,24 @@ pub(super) fn of_server(
             location,
             notes,
         ),
-        timeout: values::limited(timeout, timeouts, "the check's timeout", location, notes),
+        timeout,
+        connect_timeout: connect_timeout.clamp(*timeouts.start(), timeout),
         rise: values::limited(count("rise")?.unwrap_or(RISE), 1..=100, "rise", location, notes),
         fall: values::limited(count("fall")?.unwrap_or(FALL), 1..=100, "fall", location, notes),
         ends_connections: ends_connections(server, notes),
     })
+}
+
+/// Returns the time limits of the whole check and of its connection: see `timeout check` in HAProxy's manual.
+fn time_limits(proxy: &Proxy<'_>, probe: &Probe, interval: Duration) -> (Duration, Duration) {
+    let Some(to_reply) = proxy.check_timeout else { return (interval, interval) };
+    let to_connect = proxy.connect_timeout.map_or(interval, |timeout| timeout.min(interval));
+    if *probe == Probe::Tcp {
+        return (to_connect, to_connect);
+    }
+    // `timeout check` begins once the check is connected, which normally takes no time. With the sum of both limits, a
+    // slow server would pass here although it fails in HAProxy.
+    (to_reply, to_connect)
 }
 
 pub(super) fn ends_connections(server: &Server<'_>, notes: &mut Notes) -> bool {

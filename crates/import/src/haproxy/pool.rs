@@ -167,6 +167,11 @@ impl<'a> Pools<'a> {
             let why = "the check tells a server's role, so members do not report its expected failures";
             notes.harmless(&section.location, "primary_only or replicas_only is added", why);
         }
+        if role == Some(DatabaseRole::Primary) {
+            let advice = "if two servers pass as the primary, both get connections, as with HAProxy: set \
+                single_primary = true to make new connections wait instead";
+            notes.review(&section.location, advice);
+        }
         let uses_first_spare = balance.choice == Choice::First || !proxy.uses_all_backups;
         Ok(Pool { balance, uses_first_spare, role, backends })
     }

@@ -140,6 +140,9 @@ fn health(out: &mut Toml, check: &Check) {
         (check.retry_interval != check.interval).then(|| duration(check.retry_interval)),
     );
     out.field("timeout", duration(check.timeout));
+    if check.connect_timeout != check.timeout {
+        out.field("connect_timeout", duration(check.connect_timeout));
+    }
     out.field("rise", check.rise);
     out.field("fall", check.fall);
     out.optional("on_failure", check.ends_connections.then_some("reset"));

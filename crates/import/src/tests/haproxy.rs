@@ -68,11 +68,43 @@ fn patroni_becomes_a_service_for_writes_and_one_for_reads() {
     imported
         .has("retries = 1\nall_down = \"refuse\"\nprimary_only = true")
         .has("method = \"OPTIONS\"\npath = \"/primary\"\nexpect_status = 200\nport = 8008\ninterval = \"2s 500ms\"")
-        .has("retry_interval = \"800ms\"\ntimeout = \"4s\"\nrise = 4\nfall = 3\non_failure = \"reset\"")
+        .has("retry_interval = \"800ms\"\ntimeout = \"4s\"\nconnect_timeout = \"2s 500ms\"\nrise = 4\nfall = 3\non_failure = \"reset\"")
         .has("balance = \"least_connections\"\nretries = 1\nall_down = \"refuse\"\nspares = \"first\"")
         .has("path = \"/read-only\"")
         .has("name = \"pg-a\"\naddress = \"10.0.1.21\"\nport = 6432\nweight = 1\nspare = true")
         .notes(16, "maxconn");
+}
+
+#[test]
+fn single_primary_is_only_suggested_for_a_check_of_the_primary() {
+    converted(&listen("option httpchk /primary"))
+        .lacks("single_primary")
+        .notes(3, "set single_primary = true");
+    converted(&listen("option httpchk /replica")).is_silent_on("single_primary");
+    converted(&listen("option httpchk /healthz")).is_silent_on("single_primary");
+}
+
+#[test]
+fn check_connects_within_the_lesser_of_inter_and_timeout_connect() {
+    for (lines, timeout, connect_timeout) in [
+        ("option httpchk;timeout check 10s;timeout connect 10s", "10s", Some("2s")),
+        ("option httpchk;timeout check 10s;timeout connect 1s", "10s", Some("1s")),
+        ("option httpchk;timeout check 10s", "10s", Some("2s")),
+        ("option httpchk;timeout check 10s;timeout connect 0", "10s", Some("2s")),
+        ("option httpchk;timeout check 2s;timeout connect 10s", "2s", None),
+        // Without `timeout check`, HAProxy does not apply `timeout connect` to checks.
+        ("option httpchk;timeout connect 1s", "2s", None),
+        // A check that only connects.
+        ("timeout check 10s;timeout connect 1s", "1s", None),
+        // The limits of `connect_timeout`.
+        ("option httpchk;timeout check 1s;timeout connect 10s", "1s", None),
+        ("option httpchk;timeout check 5m;default-server inter 2m", "1m", None),
+        ("option httpchk;timeout check 10s;timeout connect 1ms", "10s", Some("10ms")),
+    ] {
+        let connect =
+            connect_timeout.map(|time| format!("connect_timeout = \"{time}\"\n")).unwrap_or_default();
+        converted(&listen(lines)).has(&format!("timeout = \"{timeout}\"\n{connect}rise = 2"));
+    }
 }
 
 #[test]

@@ -147,7 +147,28 @@ fn format_1_is_read() {
     assert_eq!([active(stored_ms + 1_800_000), active(stored_ms + 7_200_000)], [2, 1]);
 }
 
-/// As above, for the files of a member on a Kubernetes node.
+/// A daemon of 0.8 wrote the catalog and its export. If this release stored the same services in other words, applying
+/// them again would be a change, and a member of 0.8 might refuse it.
+#[test]
+fn services_of_0_8_are_stored_and_exported_as_by_that_release() {
+    let directory = TempDir::new().unwrap();
+    fs::write(directory.path().join("catalog"), include_bytes!("../../tests/fixtures/release-0.8/catalog"))
+        .unwrap();
+    let mut catalog = Catalog::new(ReplicaId(1));
+    catalog.merge(open(&directory, "lab").load("catalog").pop().unwrap());
+    let applied = Applied::new(catalog, None);
+    assert_eq!(applied.problems, [""; 0]);
+
+    let service = applied.services.iter().map(phalanx_config::ServiceSpec::definition).collect();
+    let exported = phalanx_config::ServiceDefinitions { service }.to_toml();
+    assert_eq!(exported, include_str!("../../tests/fixtures/release-0.8/services.toml"));
+    for service in applied.services.iter() {
+        let stored = applied.catalog.service(&crate::applied::identity(service)).unwrap();
+        assert_eq!(Some(crate::applied::definition(service)), stored.definition());
+    }
+}
+
+/// As in [`format_1_is_read`], for the files of a member on a Kubernetes node.
 #[test]
 fn format_1_of_kubernetes_is_read() {
     let directory = TempDir::new().unwrap();

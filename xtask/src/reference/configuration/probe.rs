@@ -85,6 +85,14 @@ method = "l2"
 health = { kind = "postgres" }
 
 [[service]]
+name = "primary"
+address = "192.0.2.7"
+port = 5433
+method = "l2"
+single_primary = true
+health = { kind = "postgres", timeout = "5s" }
+
+[[service]]
 name = "snat"
 address = "192.0.2.8"
 port = 80

@@ -37,8 +37,22 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("phalanx-control", &["phalanx-flow", "phalanx-membership", "phalanx-replication", "phalanx-forwarder"]),
     ("phalanx-fitness", &["phalanx-control", "phalanx-flow", "phalanx-forwarder", "phalanx-membership"]),
     (
+        "phalanx-verdicts",
+        &[
+            "phalanx-config",
+            "phalanx-control",
+            "phalanx-fitness",
+            "phalanx-flow",
+            "phalanx-forwarder",
+            "phalanx-membership",
+        ],
+    ),
+    (
         "phalanx-sim",
         &[
+            "phalanx-config",
+            "phalanx-services",
+            "phalanx-verdicts",
             "phalanx-fitness",
             "phalanx-flow",
             "phalanx-membership",
@@ -78,11 +92,19 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     (
         "phalanx-health",
-        &["phalanx-config", "phalanx-flow", "phalanx-forwarder", "phalanx-netlink", "phalanx-status"],
+        &[
+            "phalanx-config",
+            "phalanx-flow",
+            "phalanx-forwarder",
+            "phalanx-netlink",
+            "phalanx-status",
+            "phalanx-verdicts",
+        ],
     ),
     (
         "phalanx-advertise",
         &[
+            "phalanx-verdicts",
             "phalanx-fitness",
             "phalanx-admin",
             "phalanx-bgp",
@@ -104,7 +126,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "phalanx-config",
             "phalanx-flow",
             "phalanx-forwarder",
-            "phalanx-health",
+            "phalanx-verdicts",
             "phalanx-host",
             "phalanx-membership",
             "phalanx-netlink",
@@ -122,6 +144,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "phalanx-forwarder",
             "phalanx-membership",
             "phalanx-status",
+            "phalanx-verdicts",
         ],
     ),
     (
@@ -131,10 +154,9 @@ const ARROWS: &[(&str, &[&str])] = &[
             "phalanx-advertise",
             "phalanx-config",
             "phalanx-control",
-            "phalanx-fitness",
             "phalanx-flow",
             "phalanx-forwarder",
-            "phalanx-health",
+            "phalanx-verdicts",
             "phalanx-membership",
             "phalanx-services",
             "phalanx-status",
@@ -166,6 +188,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "phalanx-replication",
             "phalanx-services",
             "phalanx-status",
+            "phalanx-verdicts",
         ],
     ),
     // No other row lists the testkit, so product crates can have it only as a development dependency.
@@ -189,6 +212,7 @@ const CORES: &[&str] = &[
     "phalanx-catalog",
     "phalanx-control",
     "phalanx-fitness",
+    "phalanx-verdicts",
     "phalanx-bgp",
 ];
 

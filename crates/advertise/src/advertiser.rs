@@ -17,11 +17,11 @@ use arc_swap::ArcSwap;
 use phalanx_config::{Config, EffectiveServices, Placement};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
-use phalanx_health::HealthTable;
 use phalanx_membership::{ClusterView, MemberView};
 use phalanx_membership::{Digest, View};
 use phalanx_netlink::Waker;
 use phalanx_status::{Readiness, Reporter, lock};
+use phalanx_verdicts::HealthTable;
 use tokio::sync::watch;
 
 use crate::advertisements::Advertisements;

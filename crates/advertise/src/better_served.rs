@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use phalanx_config::{AllDown, BackendSpec, ServiceSpec};
 use phalanx_flow::MemberId;
-use phalanx_health::HealthTable;
+use phalanx_verdicts::HealthTable;
 
 use crate::vip_offer::Member;
 
@@ -129,9 +129,9 @@ mod tests {
                 let one = service(&drained).with_port(port);
                 for (backend, state) in one.backends.iter().zip(states.chars()) {
                     let result = match state {
-                        'x' => phalanx_health::Health::Unhealthy,
-                        '?' => phalanx_health::Health::Starting,
-                        _ => phalanx_health::Health::Healthy,
+                        'x' => phalanx_verdicts::Health::Unhealthy,
+                        '?' => phalanx_verdicts::Health::Starting,
+                        _ => phalanx_verdicts::Health::Healthy,
                     };
                     results.push((one.key(), one.backend_id(backend), result));
                 }

@@ -32,7 +32,7 @@ const LEVELS: [(&str, &str); 14] = [
 ];
 
 /// The crates in this program that log, by their target names.
-const CRATES: [&str; 47] = [
+const CRATES: [&str; 48] = [
     "aya",
     "aya_obj",
     "h2",
@@ -70,6 +70,7 @@ const CRATES: [&str; 47] = [
     "phalanx_services",
     "phalanx_sim",
     "phalanx_status",
+    "phalanx_verdicts",
     "quinn",
     "quinn_proto",
     "quinn_udp",
@@ -119,6 +120,8 @@ const MOVED: &[(&str, &str)] = &[
     ("phalanx::config", "phalanx_config"),
     ("phalanx::health", "phalanx_health"),
     ("phalanx::daemon::admin", "phalanx_admin_server"),
+    ("phalanx::daemon::control::resets", "phalanx_verdicts::resets"),
+    ("phalanx::daemon::control::driver::automatic_drains", "phalanx_verdicts::drains"),
     ("phalanx::daemon::ingress", "phalanx_host::tc_ingress_monitor"),
     ("phalanx::daemon::interfaces", "phalanx_host::interfaces"),
     ("phalanx::daemon::leaving", "phalanx_host::drop_after_leave"),

@@ -10,9 +10,9 @@ use phalanx_advertise::ArpBudget;
 use phalanx_config::{BackendSpec, Config, ServiceSpec};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
-use phalanx_health::BackendCheck;
 use phalanx_membership::{GossipPath, MemberView};
 use phalanx_netlink::Netlink;
+use phalanx_verdicts::BackendCheck;
 use serde::{Deserialize, Serialize};
 
 /// The state of one member.

@@ -2,24 +2,22 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use phalanx_config::{CheckKey, CheckTarget, DnsQuery, HealthKind, Protocol};
 use phalanx_forwarder::SendError;
+use phalanx_verdicts::{Checked, HealthChange, Outcome, Subscriber, Symptom};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::check::{check, check_over_udp, within};
 use super::check_failure::CheckFailure;
-use super::check_results::{BackendCheck, HealthChange};
-use super::failure_diagnosis::Symptom;
 use super::local_error::LocalErrorReporter;
 use super::lock;
 use super::network::Network;
 use super::schedule::Schedule;
 use super::script::Scripts;
-use super::state_machine::Thresholds;
 use super::udp::{self, Silence};
 
 /// After a reload, new checks start within this time even if their interval is longer, because new backends wait for
@@ -36,15 +34,6 @@ const DIAGNOSE_EVERY: Duration = Duration::from_secs(10);
 /// The error from the most recent attempt to send a packet to a backend, if it failed.
 pub(crate) type LastSendError = Arc<Mutex<Option<SendError>>>;
 
-/// One service's state of a checked backend.
-#[derive(Debug)]
-pub(crate) struct Subscriber {
-    pub(crate) status: Arc<Mutex<BackendCheck>>,
-    pub(crate) thresholds: Thresholds,
-    /// The backend is the server on this host, which no other member checks.
-    pub(crate) is_own_server: bool,
-}
-
 /// The services that share a check. A reload changes them without interrupting the check.
 #[derive(Debug, Default)]
 pub(crate) struct Subscribers {
@@ -57,7 +46,7 @@ impl Subscribers {
     /// Replaces the subscribers. If one joins a running check, the next check starts within [`FIRST_CHECK_WITHIN`].
     pub(crate) fn replace(&self, mut new: Vec<Subscriber>) {
         let mut list = lock(&self.list);
-        let is_known = |new: &Subscriber| list.iter().any(|old| Arc::ptr_eq(&old.status, &new.status));
+        let is_known = |new: &Subscriber| list.iter().any(|old| old.is_same(new));
         if !list.is_empty() && !new.iter().all(is_known) {
             self.joined.notify_one();
         }
@@ -126,10 +115,12 @@ impl<N: Network> Task<N> {
             };
             let Some((result, symptom)) = checked else { continue };
             next_hop_waits.by_ref().for_each(drop);
-            let is_local = match &result {
-                Ok(()) => false,
-                Err(CheckFailure::Local(_)) => true,
-                Err(failure) => !failure.is_negative_reply() && (lacked_route || lacks_route()),
+            let outcome = match &result {
+                Ok(()) => Outcome::Passed,
+                Err(failure) if failure.is_negative_reply() => Outcome::Rejected,
+                Err(CheckFailure::Local(_)) => Outcome::NotRun,
+                Err(_) if lacked_route || lacks_route() => Outcome::NotRun,
+                Err(_) => Outcome::Silent,
             };
             if let Err(CheckFailure::Local(cause)) = &result
                 && lock(&self.subscribers.list).iter().any(|one| !one.is_own_server)
@@ -140,27 +131,25 @@ impl<N: Network> Task<N> {
                     self.key.interval + self.key.timeout,
                 );
             }
-            let mut interval = self.key.interval;
-            for Subscriber { status, thresholds, is_own_server } in &*lock(&self.subscribers.list) {
-                let mut status = lock(status);
-                // A local error says nothing about a remote backend, but must end the wait for a first result.
-                let change = if is_local && !is_own_server {
-                    status.assume(false)
-                } else {
-                    status.record(&result, symptom, began.into_std(), *thresholds)
-                };
-                if change.is_some_and(|change| self.changes.send(change).is_err()) {
+            let checked = Checked {
+                began: began.into_std(),
+                ended: Instant::now().into_std(),
+                wall_clock: SystemTime::now(),
+                outcome,
+                reason: result.as_ref().err().map(ToString::to_string).unwrap_or_default(),
+                symptom,
+            };
+            for subscriber in &*lock(&self.subscribers.list) {
+                if subscriber.record(&checked).is_some_and(|change| self.changes.send(change).is_err()) {
                     return;
                 }
-                if status.tracker.is_undecided() {
-                    interval = self.key.retry_interval;
-                }
             }
+            let interval = if self.is_undecided() { self.key.retry_interval } else { self.key.interval };
             next = self.schedule.next(&self.key, interval, began, rand::random());
             if result.is_ok() {
                 diagnosis = None;
             } else if symptom.is_some()
-                && !is_local
+                && outcome != Outcome::NotRun
                 && diagnosis.as_ref().is_none_or(|(at, _)| at.elapsed() >= DIAGNOSE_EVERY)
             {
                 let mut tasks = diagnosis.map(|(_, tasks)| tasks).unwrap_or_default();
@@ -169,7 +158,7 @@ impl<N: Network> Task<N> {
                 tasks.spawn(async move {
                     let own_address = network.probe_own_address().await;
                     for subscriber in &*lock(&subscribers.list) {
-                        lock(&subscriber.status).own_address = Some(own_address);
+                        subscriber.record_diagnosis(own_address);
                     }
                 });
                 diagnosis = Some((Instant::now(), tasks));
@@ -178,7 +167,7 @@ impl<N: Network> Task<N> {
     }
 
     fn is_undecided(&self) -> bool {
-        lock(&self.subscribers.list).iter().any(|one| lock(&one.status).tracker.is_undecided())
+        lock(&self.subscribers.list).iter().any(Subscriber::is_undecided)
     }
 
     /// Completes after `wait` if the running check's last packet could not be sent, and otherwise never.

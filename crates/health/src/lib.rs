@@ -8,7 +8,7 @@
 //!   check task ──► Connection (smoltcp) ──► ProbeSender ──► l2, ipip, gue ──► backend
 //!   (one per CheckKey)    ▲                                                      │
 //!        │                └── Ports ◄── packet sockets ◄── direct reply from the VIP
-//!        └─► Tracker (rise, fall) of each service ──► HealthChange
+//!        └─► Subscriber of each service (in `phalanx_verdicts`) ──► HealthChange
 //! ```
 //!
 //! Checks bypass the kernel's routing. The VIP may therefore be a local address, as it is with BIRD or keepalived, and
@@ -20,15 +20,12 @@
 //! [`phalanx_config::CheckKey`] share a task, and each keeps its own state. The driver reports changes through an
 //! unbounded channel, which is safe because each backend changes at most twice per `interval × min(rise, fall)`.
 
-mod backend_health_table;
 mod change_user;
 mod check;
 mod check_failure;
-mod check_results;
 mod check_task;
 mod check_thread;
 mod connection;
-mod database_roles;
 mod datagram;
 mod dns;
 mod driver;
@@ -42,32 +39,20 @@ mod mysql;
 mod network;
 mod ports;
 mod postgres;
-mod reported;
 mod request_first;
 mod response_check;
 mod schedule;
 mod script;
-mod site_preference;
-mod state_machine;
 mod tap;
 mod tcp_stack;
 mod tls;
 mod udp;
-mod usable_backends;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-pub use backend_health_table::HealthTable;
 pub use change_user::execute_script_if_asked;
-pub use check_results::{BackendCheck, CheckResults, HealthChange, HealthStatusHandle};
-pub use database_roles::expected_failures;
 pub use driver::{HealthDriver, HealthError};
-pub use failure_diagnosis::silent_vip_causes;
-pub use reported::Report;
 pub use script::run_program;
-pub use site_preference::prefers_site;
-pub use state_machine::Health;
-pub use usable_backends::{Fallback, Usable};
 
 use phalanx_flow::BackendId;
 use phalanx_forwarder::SendError;

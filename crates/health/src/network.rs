@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 
 use phalanx_config::{CheckKey, HealthKind, Protocol, source_address};
 use phalanx_flow::BackendId;
+use phalanx_verdicts::OwnAddress;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
 use super::check_failure::CheckFailure;
 use super::connection::Connection;
 use super::datagram;
-use super::failure_diagnosis::{self, OwnAddress};
+use super::failure_diagnosis;
 use super::ports::Ports;
 use super::tcp_stack::Transmit;
 

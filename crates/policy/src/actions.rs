@@ -12,10 +12,10 @@ use phalanx_control::overrides::{
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::BackendKey;
-use phalanx_health::HealthTable;
 use phalanx_membership::{ClusterView, View};
 use phalanx_services::Effective;
 use phalanx_status::named;
+use phalanx_verdicts::HealthTable;
 
 use super::name_lookup;
 use super::server_roles::served_only_by;

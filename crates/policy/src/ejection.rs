@@ -6,7 +6,7 @@ use std::time::Instant;
 use phalanx_config::{BackendSpec, ServiceSpec};
 use phalanx_control::overrides::{Cause, OverrideRequest, OverrideValue, Overrides, Subject};
 use phalanx_forwarder::BackendKey;
-use phalanx_health::HealthTable;
+use phalanx_verdicts::HealthTable;
 
 /// Returns the ejections of those `failing` backends that have no override, provided that another backend stays in use.
 pub fn eject(

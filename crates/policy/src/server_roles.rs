@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use phalanx_config::{Active, EffectiveServices, ServiceSpec};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
-use phalanx_health::HealthTable;
+use phalanx_verdicts::HealthTable;
 
 /// What the members' offers and the view say about the roles of their servers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

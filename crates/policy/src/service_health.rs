@@ -2,7 +2,7 @@
 
 use phalanx_admin::{BackendCondition, ServiceHealth};
 use phalanx_config::{BackendSpec, ServiceSpec};
-use phalanx_health::HealthTable;
+use phalanx_verdicts::HealthTable;
 
 /// The state of a member and its site.
 pub struct SiteState<'a> {

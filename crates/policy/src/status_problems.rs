@@ -10,10 +10,10 @@ use phalanx_config::ServiceSpec;
 use phalanx_control::overrides::{self, Overrides};
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::{BackendKey, ServiceKey};
-use phalanx_health::{Health, HealthTable, expected_failures};
 use phalanx_membership::{Release, View};
 use phalanx_status::host_events::{FEW_BACKENDS, SETTLE_TIME};
 use phalanx_status::{Code, Condition, Severity, Subject, condition, named};
+use phalanx_verdicts::{Health, HealthTable, expected_failures};
 
 /// A certificate that expires within this time is a problem.
 const CERTIFICATE_NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use phalanx_config::EffectiveServices;
-
+use phalanx_config::{Config, EffectiveServices, ServiceSpec};
 use phalanx_control::overrides::Overrides;
 use phalanx_flow::MemberId;
+use phalanx_verdicts::Services;
 
 use crate::Configured;
 
@@ -51,6 +51,20 @@ impl Effective {
     /// See [`Configured::of_all_sites`].
     pub fn of_all_sites(&self) -> &Self {
         self.all_sites.as_deref().unwrap_or(self)
+    }
+
+    /// Returns the services as the verdicts on their backends need them, on the member with this `file`.
+    pub fn for_verdicts(&self, file: &Config) -> Services {
+        let all = self.of_all_sites();
+        let foreign = all.services.iter().filter(|service| all.configured.is_foreign(service));
+        Services {
+            served: self.services.clone(),
+            of_all_sites: all.services.clone(),
+            foreign: foreign.map(ServiceSpec::key).collect(),
+            site: file.member.site.clone(),
+            sites: file.cluster.sites.clone(),
+            owner_site: file.cluster.owner_site,
+        }
     }
 
     /// Changes this site's services and those of all sites alike.

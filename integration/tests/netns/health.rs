@@ -12,9 +12,10 @@ use phalanx_config::keys::KeyFileError;
 use phalanx_config::{ClusterKey, Config, Environment, ServiceSpec};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::SendError;
-use phalanx_health::{BackendCheck, Health, HealthChange, HealthDriver, HealthError, ProbeSender};
+use phalanx_health::{HealthDriver, HealthError, ProbeSender};
 use phalanx_netlink::{Address, FrameSender, Mac, Netlink, Veth};
 use phalanx_status::Problems;
+use phalanx_verdicts::{BackendCheck, Checks, Health, HealthChange};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -189,16 +190,31 @@ async fn next(changes: &mut mpsc::UnboundedReceiver<HealthChange>) -> HealthChan
     }
 }
 
+/// The running checks of a member, and their results.
+struct Running {
+    driver: HealthDriver,
+    checks: Checks,
+}
+
+impl Running {
+    fn reload(&mut self, config: &Config) -> Result<(), HealthError> {
+        self.driver.run(self.checks.reload(&config.services, false))
+    }
+
+    fn statuses(&self) -> Vec<BackendCheck> {
+        self.checks.statuses()
+    }
+}
+
 fn start_checks(
     config: &Config,
     link: Arc<dyn ProbeSender>,
     changes: mpsc::UnboundedSender<HealthChange>,
-) -> Result<HealthDriver, HealthError> {
-    HealthDriver::start(config.member.address, &effective(config), link, changes, Problems::default())
-}
-
-fn effective(config: &Config) -> phalanx_config::EffectiveServices {
-    phalanx_config::EffectiveServices::new(config.services.clone())
+) -> Result<Running, HealthError> {
+    let mut driver = HealthDriver::new(config.member.address, link, changes, &Problems::default());
+    let mut checks = Checks::new(config.member.address);
+    driver.run(checks.reload(&config.services, true))?;
+    Ok(Running { driver, checks })
 }
 
 fn is_healthy(check: &BackendCheck) -> bool {
@@ -234,7 +250,7 @@ fn check_reaches_only_its_own_backend_through_the_forwarder() {
         assert_eq!((change.backend.ip(), change.after), (ip("10.0.0.2"), Health::Healthy), "{change:?}");
 
         // A reload with a different check keeps the backend in use, and forgets removed backends.
-        driver.reload(&effective(&config(&["10.0.0.2"], "kind = \"tcp\""))).expect("reload");
+        driver.reload(&config(&["10.0.0.2"], "kind = \"tcp\"")).expect("reload");
         let statuses = driver.statuses();
         assert_eq!(statuses.len(), 1);
         assert_eq!(statuses[0].health(), Health::Unknown { in_use: true });
@@ -287,9 +303,7 @@ fn udp_service_is_checked_on_a_tcp_port() {
         .expect("start");
         until(|| driver.statuses()[0].good >= 2).await;
         // No server listens on port 81.
-        driver
-            .reload(&effective(&config_of(dns, &["10.0.0.2"], "kind = \"tcp\"\nport = 81")))
-            .expect("reload");
+        driver.reload(&config_of(dns, &["10.0.0.2"], "kind = \"tcp\"\nport = 81")).expect("reload");
         until(|| driver.statuses()[0].last_bad.contains("refused")).await;
     });
 }
@@ -308,7 +322,7 @@ fn services_share_a_check_only_on_the_same_vip() {
             }
             let (link, (sender, _changes)) = (link("10.0.0.2"), mpsc::unbounded_channel());
             let driver = start_checks(&config, link.clone(), sender).expect("start");
-            let board = driver.board();
+            let board = driver.checks.board();
             until(|| board.statuses().iter().all(|check| check.good + check.bad >= 10)).await;
             drop(driver);
             (link.syns.load(Ordering::Relaxed), board.statuses())
@@ -361,7 +375,7 @@ fn https_check_sends_sni() {
         let config = |host: &str| config(&["10.0.0.2"], &kind(host));
         let mut driver = start_checks(&config("www.example.org"), link("10.0.0.2"), sender).expect("start");
         until(|| driver.statuses()[0].good >= 2).await;
-        driver.reload(&effective(&config("other.example.org"))).expect("reload");
+        driver.reload(&config("other.example.org")).expect("reload");
         until(|| driver.statuses()[0].last_bad == "status 404 instead of 200").await;
     });
 }

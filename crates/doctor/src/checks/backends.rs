@@ -12,8 +12,8 @@ use phalanx_admin::Subject;
 use phalanx_config::{BackendSpec, CheckTarget, Protocol, ServiceSpec, source_address};
 use phalanx_flow::{BackendId, Method};
 use phalanx_forwarder::Forwarder;
-use phalanx_health::{Health, expected_failures, silent_vip_causes};
 use phalanx_netlink::{Lookup, RoutedSender};
+use phalanx_verdicts::{Health, expected_failures, silent_vip_causes};
 
 use self::service_port::{Answer, Port};
 use crate::Facts;

@@ -4,12 +4,10 @@ use std::sync::OnceLock;
 use phalanx_config::ExpectedResponse;
 use phalanx_status::{Problems, Severity};
 use phalanx_testkit::config::checked;
+use phalanx_verdicts::{BackendCheck, Checks, Health, OwnAddress};
 use tokio::io::DuplexStream;
 
 use super::*;
-use crate::Health;
-use crate::failure_diagnosis::OwnAddress;
-use crate::state_machine::Tracker;
 
 /// What happens to a connection to the VIP.
 #[derive(Clone, Copy)]
@@ -66,20 +64,34 @@ fn mock(vip: Vip) -> Mock {
     }
 }
 
-fn status() -> Arc<Mutex<BackendCheck>> {
-    let service = checked().services.remove(0);
-    let backend = service.backend_id(&service.backends[0]);
-    Arc::new(Mutex::new(BackendCheck::new(service.key(), backend, Tracker::IN_USE)))
+/// The state of one service's backend, which was in use before it got a check with `rise = 2`.
+struct Status {
+    checks: Checks,
+    subscriber: Subscriber,
 }
 
-fn subscriber(status: &Arc<Mutex<BackendCheck>>, fall: u32) -> Subscriber {
-    Subscriber { status: Arc::clone(status), thresholds: Thresholds { rise: 2, fall }, is_own_server: false }
+impl Status {
+    fn new(fall: u32) -> Self {
+        let mut file = checked();
+        let mut checks = Checks::new(file.member.address);
+        let mut health = file.services[0].health.take().unwrap();
+        checks.reload(&file.services, false);
+        health.rise = 2;
+        health.fall = fall;
+        file.services[0].health = Some(health);
+        let (_, mut subscribers) = checks.reload(&file.services, false).checks.remove(0);
+        Self { checks, subscriber: subscribers.remove(0) }
+    }
+
+    fn get(&self) -> BackendCheck {
+        self.checks.statuses().remove(0)
+    }
 }
 
 /// A running task, with `rise = 2` and `fall = 3`. It ends with the test's runtime.
 struct Running {
     network: Arc<Mock>,
-    status: Arc<Mutex<BackendCheck>>,
+    status: Status,
     subscribers: Arc<Subscribers>,
     changes: mpsc::UnboundedReceiver<HealthChange>,
     problems: Problems,
@@ -103,8 +115,8 @@ impl Running {
             timeout: interval.min(retry_interval),
             ..service.check_key(&service.backends[0]).unwrap()
         };
-        let (status, subscribers) = (status(), Arc::new(Subscribers::default()));
-        subscribers.replace(vec![subscriber(&status, 3)]);
+        let (status, subscribers) = (Status::new(3), Arc::new(Subscribers::default()));
+        subscribers.replace(vec![status.subscriber.clone()]);
         let (network, problems, (sender, changes)) =
             (Arc::new(network), Problems::default(), mpsc::unbounded_channel());
         let task = Task {
@@ -131,7 +143,7 @@ async fn each_change_is_reported_with_its_reason_and_time() {
     let mut running = Running::start(mock(Vip::Accepts), HealthKind::Tcp);
     let change = running.change().await;
     assert_eq!((change.before, change.after), (Health::Unknown { in_use: true }, Health::Healthy));
-    let status = lock(&running.status).clone();
+    let status = running.status.get();
     assert!(
         status.last_success_at.is_some() && status.last_success_at <= *lock(&running.network.connected_at)
     );
@@ -142,12 +154,12 @@ async fn each_change_is_reported_with_its_reason_and_time() {
         change.after == Health::Unhealthy && change.reason.starts_with("connection failed"),
         "{change:?}"
     );
-    let status = lock(&running.status).clone();
+    let status = running.status.get();
     assert!(status.bad >= 3 && status.down_since.is_some() && status.reason() == Some(change.reason));
 
     *lock(&running.network.vip) = Vip::Accepts;
     assert!(running.change().await.after == Health::Healthy);
-    let status = lock(&running.status).clone();
+    let status = running.status.get();
     assert_eq!((status.down_since, status.reason()), (None, None));
 }
 
@@ -172,7 +184,7 @@ async fn interrupted_check_is_repeated_once_or_names_the_firewall() {
     };
     let mut running = Running::start(mock(Vip::Accepts), http.clone());
     assert!(!running.change().await.reason.contains("firewall"));
-    assert_eq!(*lock(&running.network.connections), lock(&running.status).bad + 1);
+    assert_eq!(*lock(&running.network.connections), running.status.get().bad + 1);
     let change = Running::start(Mock { hidden_at: None, ..mock(Vip::Accepts) }, http).change().await;
     assert!(change.reason.contains("firewall") && change.reason.contains("no nftables"), "{change:?}");
 }
@@ -184,7 +196,7 @@ async fn local_error_does_not_change_backend_health() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     running.changes.try_recv().unwrap_err();
-    assert_eq!(lock(&running.status).bad, 0);
+    assert_eq!(running.status.get().bad, 0);
     assert!(running.problems.of(Severity::Warning)[0].contains("file descriptor"));
     // Negative control: a connection that the backend refuses does make the backend unhealthy.
     *lock(&running.network.vip) = Vip::Fails(libc::ECONNREFUSED);
@@ -197,13 +209,13 @@ async fn services_that_share_a_check_keep_their_own_thresholds() {
         Mock { own_address: OwnAddress::Accepts, ..mock(Vip::Fails(libc::ECONNREFUSED)) },
         HealthKind::Tcp,
     );
-    let patient = status();
-    running.subscribers.replace(vec![subscriber(&running.status, 3), subscriber(&patient, 30)]);
+    let patient = Status::new(30);
+    running.subscribers.replace(vec![running.status.subscriber.clone(), patient.subscriber.clone()]);
     assert!(running.change().await.after == Health::Unhealthy);
-    assert_eq!([&running.status, &patient].map(|status| lock(status).health().is_usable()), [false, true]);
+    assert_eq!([&running.status, &patient].map(|status| status.get().health().is_usable()), [false, true]);
     assert!(running.change().await.reason.contains("not on the VIP"), "both get the diagnosis");
     let connections = *lock(&running.network.connections);
-    assert_eq!([&running.status, &patient].map(|status| lock(status).bad), [connections; 2]);
+    assert_eq!([&running.status, &patient].map(|status| status.get().bad), [connections; 2]);
 }
 
 #[tokio::test]
@@ -211,13 +223,13 @@ async fn service_that_joins_a_check_does_not_wait_for_its_interval() {
     let mut running = Running::with_interval(mock(Vip::Accepts), HealthKind::Tcp, Duration::from_secs(600));
     running.change().await;
     // Negative control: a reload that adds no service causes no check.
-    running.subscribers.replace(vec![subscriber(&running.status, 5)]);
+    running.subscribers.replace(vec![running.status.subscriber.clone()]);
     tokio::time::sleep(FIRST_CHECK_WITHIN).await;
     assert_eq!(*lock(&running.network.connections), 1);
-    let joined = status();
-    running.subscribers.replace(vec![subscriber(&running.status, 5), subscriber(&joined, 3)]);
+    let joined = Status::new(3);
+    running.subscribers.replace(vec![running.status.subscriber.clone(), joined.subscriber.clone()]);
     tokio::time::timeout(FIRST_CHECK_WITHIN * 20, running.change()).await.unwrap();
-    assert_eq!((lock(&joined).good, *lock(&running.network.connections)), (1, 2));
+    assert_eq!((joined.get().good, *lock(&running.network.connections)), (1, 2));
 }
 
 #[tokio::test]

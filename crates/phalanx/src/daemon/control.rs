@@ -59,12 +59,10 @@ pub(super) mod links;
 pub(super) mod member_servers;
 mod nat_replies;
 pub(super) mod overrides;
-mod peer_results;
 pub(super) mod reachability;
 mod rebalance;
 mod reload;
 pub(super) mod report;
-mod resets;
 pub(super) mod roster;
 pub(super) mod withdrawal;
 
@@ -182,11 +180,8 @@ impl ControlDriver {
                 }
                 Some(change) = inboxes.health.recv() => {
                     // The tables are rebuilt once when many backends fail together.
-                    if self.backends.handle_changes(with_waiting(change, || inboxes.health.try_recv())) {
-                        self.state.inputs.health.advance();
-                        // A backend that was replaced must be drained before it returns to use.
-                        self.watch_provisional_drains(Instant::now());
-                    }
+                    let changes = with_waiting(change, || inboxes.health.try_recv());
+                    self.with_verdicts(Instant::now(), |verdicts, context| verdicts.handle_changes(context, changes));
                     self.state.inputs.observations.advance();
                 }
                 Ok(()) = advertised.changed() => self.state.inputs.observations.advance(),
@@ -239,7 +234,7 @@ impl ControlDriver {
         self.overrides.name_services(&self.state.effective().of_all_sites().services);
         self.overrides.list_backends(&self.state.effective().of_all_sites().services);
         self.connection_log.set_services(&self.state.effective().services);
-        self.core.set_usable(now, &self.state.desired().selection.usable);
+        self.core.set_usable(now, &self.state.desired().selection.backends.usable);
         self.reconcile();
     }
 
@@ -354,42 +349,13 @@ impl ControlDriver {
     /// Samples the drivers whose changes no event reports.
     fn handle_status_tick(&mut self, now: Instant) {
         self.state.inputs.ticks.advance();
-        if self.backends.has_deferred_changes() {
-            self.state.inputs.health.advance();
-        }
-        self.backends.handle_timeout(now);
-        self.backends.query_peers(
-            now,
-            &self.links,
-            &self.cluster,
-            self.core.view(),
-            self.overrides.current(),
-        );
-        self.watch_provisional_drains(now);
         self.read_lost_members();
-        let silent_sites = self.roster.silent_sites(&self.cluster);
-        let unconfirmed =
-            self.backends.check_silent_sites(now, silent_sites, &self.state.effective().services);
-        if unconfirmed != self.state.inputs.unconfirmed_backends {
-            self.state.inputs.unconfirmed_backends = unconfirmed;
-            self.state.inputs.health.advance();
-        }
+        self.tick_verdicts(now);
         let waiting = self.queries.handshakes.take_waiting_clients();
         self.observe(|reachability, observer| reachability.test_paths(now, observer, waiting));
         self.judge_fitness(now, &Reports::default());
         self.advertising.watch_traffic(now, self.state.file(), &*self.forwarder);
         self.advertising.return_after_drain(now, self.state.desired(), &self.state.inputs.view);
-        let (local, services) = (self.state.file().member.id, &self.state.effective().services);
-        let advertisements = self.shared.advertiser.current();
-        if self.backends.resets.find_dead_machines(
-            local,
-            self.core.view(),
-            services,
-            &self.next_hops,
-            &advertisements,
-        ) {
-            self.state.inputs.health.advance();
-        }
     }
 
     /// Counts the flows, looks for problems, and ends what has expired.
@@ -464,11 +430,7 @@ impl ControlDriver {
             self.next_hops.set_lost_members(lost.clone());
             self.state.inputs.lost = lost;
         }
-        let lost_sites = self.roster.lost_sites(&self.cluster);
-        if lost_sites != self.state.inputs.lost_sites {
-            self.state.inputs.lost_sites = lost_sites;
-            self.state.inputs.health.advance();
-        }
+        self.update_peers(Arc::clone(self.core.view()));
     }
 
     // Outputs.
@@ -522,7 +484,7 @@ impl ControlDriver {
             overrides: Arc::clone(self.overrides.current()),
             health: Arc::clone(self.backends.health()),
             unresolved: self.next_hops.unresolved(),
-            slow_start: self.state.desired().selection.slow_start.percents().clone(),
+            slow_start: self.state.desired().selection.backends.slow_start.percents().clone(),
             ..Status::of(now, &self.core, self.state.effective())
         };
         self.shared.publish(status, self.state.file().member.id);

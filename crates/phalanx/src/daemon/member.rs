@@ -14,13 +14,14 @@ use phalanx_control::{Control, Planner};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_forwarder::{Forwarder, SendError};
-use phalanx_health::{HealthDriver, HealthStatusHandle, ProbeSender};
+use phalanx_health::{HealthDriver, ProbeSender};
 use phalanx_host::path_mtu::black_holes::BlackHoleDriver;
 use phalanx_host::pool_blackhole::PoolBlackhole;
 use phalanx_host::{InterfaceDriver, NextHopDriver, PathMtuDriver, tc_ingress_monitor};
 use phalanx_membership::Digest;
 use phalanx_replication::Replicator;
 use phalanx_status::{Lease, Problems, Readiness};
+use phalanx_verdicts::HealthStatusHandle;
 use tokio::sync::mpsc;
 
 use super::address_check::AddressChecker;
@@ -110,16 +111,18 @@ impl Member {
         let cookie = keys.cookies().next().unwrap_or_default();
         let servers = MemberServers::start(file, &effective.services, &problems, cookie)?;
         let probes = Arc::new(Probes(Arc::clone(forwarder)));
-        let checks = HealthDriver::start(
-            file.member.address,
-            &effective.services,
-            probes,
-            senders.health,
-            problems.clone(),
-        )?;
+        let checks = HealthDriver::new(file.member.address, probes, senders.health, &problems);
+        let backends = Backends::start(file, &effective.services, checks, &problems)?;
         let core = self.core(planner);
 
-        let shared = self.shared_state(&core, lease, &problems, checks.board(), routes.clone(), &next_hops);
+        let shared = self.shared_state(
+            &core,
+            lease,
+            &problems,
+            backends.verdicts.checks().board(),
+            routes.clone(),
+            &next_hops,
+        );
         let advertiser = Arc::clone(&shared.advertiser);
         let arp_budget = Arc::clone(advertiser.arp_budget());
         next_hops.share_arp_limit(move |now, interface| arp_budget.try_probe_neighbour(now, interface));
@@ -198,7 +201,7 @@ impl Member {
         let exchange = OverrideExchange::new(Instant::now(), overrides);
         let reachability = Reachability::new(&problems)?;
         let control = ControlDriver {
-            backends: Backends::new(file.member.id, checks, &problems),
+            backends,
             monitors: Monitors::new(file.member.id, &problems),
             roster: Roster::new(file.member.address),
             log: EventLog::new(problems.clone()),

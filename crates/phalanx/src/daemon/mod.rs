@@ -194,7 +194,7 @@ fn first_planner(desired: &Desired) -> anyhow::Result<Planner> {
     planner.set_blocks(Arc::clone(&desired.overlay.blocks));
     // The forwarder handles packets as soon as it starts, so its first plan has the backends that need no check.
     let now = Instant::now();
-    for (index, usable) in desired.selection.usable.iter().enumerate() {
+    for (index, usable) in desired.selection.backends.usable.iter().enumerate() {
         planner.set_usable(index, usable, now);
     }
     // No flows exist yet, so no slot of the first tables needs to count as remapped.

@@ -11,10 +11,10 @@ use phalanx_control::overrides::{
     WireBlock, WireIdentity, WireNatOverride, WireOverride, WireOverrides, WireReplacedWeight, WireSite,
 };
 use phalanx_control::peer_replies::{NoReply, Replies};
-use phalanx_control::reset_agreement::{ServiceBackend, Vote};
 use phalanx_flow::{MemberId, Record};
 use phalanx_forwarder::{NatReply, ServiceKey};
 use phalanx_status::named;
+use phalanx_verdicts::{ServiceBackend, Vote};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use tokio::sync::oneshot;

@@ -13,9 +13,9 @@ use std::time::Instant;
 
 use phalanx_config::{Config, EffectiveServices};
 use phalanx_forwarder::Block;
-use phalanx_health::CheckResults;
 use phalanx_membership::{Metadata, View};
 use phalanx_services::Effective;
+use phalanx_verdicts::Verdicts;
 
 mod derive;
 mod inputs;
@@ -144,7 +144,7 @@ impl Reconciler {
     ///
     /// A service is set up before it is checked, checked before it has backends, and has its tables before the peers
     /// learn of it or its VIP is advertised. The status shows a change before its client gets the reply.
-    pub(super) fn poll_change(&mut self, now: Instant, checks: &dyn CheckResults) -> Option<Change> {
+    pub(super) fn poll_change(&mut self, now: Instant, verdicts: &Verdicts) -> Option<Change> {
         if let Some(selection) = self.poll_install() {
             return Some(Change::Install(selection));
         }
@@ -153,7 +153,7 @@ impl Reconciler {
             return Some(change);
         }
         self.rebuilds.send_replies();
-        self.begin_rebuild(now, checks)
+        self.begin_rebuild(now, verdicts)
     }
 
     fn poll_difference(&mut self) -> Option<Change> {

@@ -13,10 +13,10 @@ use phalanx_control::{CompletedHandshakes, Control, TableRanking};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{BackendId, MemberId, Record};
 use phalanx_forwarder::ServiceKey;
-use phalanx_health::{HealthStatusHandle, HealthTable};
 use phalanx_membership::{ClusterView, View};
 use phalanx_replication::{Ranking as _, TransferProgress};
 use phalanx_status::{Holders, Lease, Problems, Readiness, named};
+use phalanx_verdicts::{HealthStatusHandle, HealthTable};
 
 use phalanx_services::{Configured, Effective};
 

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use phalanx_advertise::Advertisements;
 use phalanx_forwarder::engine::wall_ms;
-use phalanx_health::{BackendCheck, HealthStatusHandle};
 use phalanx_services::CatalogHandle;
 use phalanx_status::Reporter;
+use phalanx_verdicts::{BackendCheck, HealthStatusHandle};
 
 use super::policy::status_problems::{FailedBackend, HealthSource, Snapshot, conditions};
 use super::reloader::Reloader;

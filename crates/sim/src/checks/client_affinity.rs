@@ -62,7 +62,7 @@ fn check_pin(world: &World, decided: &PacketDecision<'_>, backend: usize, findin
             && other.established.is_some_and(|at| at + SHARED <= world.now)
     });
     let backends: BTreeSet<usize> = open.filter_map(|other| other.backend).collect();
-    let has_failed = |backend: &usize| world.nodes.iter().any(|node| node.dead.get(*backend) == Some(&true));
+    let has_failed = |backend: &usize| world.nodes.iter().any(|node| node.finds_unhealthy(*backend));
     if world.settings.is_trial
         && !backends.is_empty()
         && !backends.contains(&backend)

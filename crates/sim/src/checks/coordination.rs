@@ -91,11 +91,14 @@ impl Checker for Coordinates {
             (0..world.backends.len()).filter(|at| !world.backends[*at].alive).collect();
         for at in world.running() {
             let (name, node) = (at + 1, &world.nodes[at]);
-            if node.drained != self.drained {
-                findings.violate(format!("m{name} drains {:?} instead of {:?}", node.drained, self.drained));
+            let Some(process) = &node.process else { continue };
+            let drained = process.backends.drained(node.clock(world.epoch(), world.now));
+            if drained != self.drained {
+                findings.violate(format!("m{name} drains {drained:?} instead of {:?}", self.drained));
             }
-            if node.reset != dead {
-                findings.violate(format!("m{name} resets the flows of {:?} instead of {dead:?}", node.reset));
+            let reset = process.backends.reset();
+            if reset != dead {
+                findings.violate(format!("m{name} resets the flows of {reset:?} instead of {dead:?}"));
             }
         }
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use phalanx_forwarder::{Forwarder as _, STALE_AFTER};
+use phalanx_verdicts::Outcome;
 use rand::RngExt as _;
 
 use super::World;
@@ -126,6 +127,7 @@ impl World {
             }
             Change::ChecksFail(backend) => {
                 self.backends[backend].usable = false;
+                self.backends[backend].fails_checks = true;
                 for node in 0..self.nodes.len() {
                     self.push_in(self.health_lag(node), Event::FailedCheck { node, backend });
                 }
@@ -201,17 +203,18 @@ impl World {
         stream(self.settings.seed ^ self.now.as_secs(), 16 + node as u64).random_range(least..=most)
     }
 
-    /// The member's next check fails too, and makes the backend unhealthy.
+    /// A member's check of a backend's TCP services fails. Unless that makes the backend unhealthy, the next one fails too.
     pub(super) fn failed_check(&mut self, node: usize, backend: usize) {
-        self.push_in(HEALTH_LAG[1], Event::Health { node, backend, usable: false });
         let clock = self.nodes[node].clock(self.epoch, self.now);
-        if self.settings.fault != Some(Fault::FailedCheckIgnored)
-            && let Some(process) = self.nodes[node].process.as_mut()
-        {
-            let services: Vec<_> =
-                process.control.planner().services().map(|service| service.key()).collect();
-            process.control.note_undecided_health(clock, services);
+        let Some(process) = self.nodes[node].process.as_mut() else { return };
+        process.backends.record(clock, backend, Outcome::Rejected, true);
+        if self.settings.fault != Some(Fault::FailedCheckIgnored) {
+            process.backends.verdicts.share_undecided(clock, &mut process.control);
             self.after_control(node);
+        }
+        self.after_verdicts(node);
+        if !self.nodes[node].finds_unhealthy(backend) {
+            self.push_in(HEALTH_LAG[1], Event::FailedCheck { node, backend });
         }
     }
 

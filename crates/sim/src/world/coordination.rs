@@ -1,51 +1,42 @@
-//! Drives the exchange of overrides, the reset agreement, the judgement of fitness and the leave sequence, as the daemon's control
+//! Drives the exchange of overrides, the votes on backends, the judgement of fitness and the leave sequence, as the daemon's control
 //! task does. Every service has `on_failure = "reset"`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
 
 use phalanx_control::leave_sequence::{LeaveSequence, LeaveStep};
-use phalanx_control::overrides::{OverrideExchange, OverrideRequest, OverrideValue, Subject, WireOverrides};
-use phalanx_control::peer_replies::{NoReply, Replies, live_peers};
-use phalanx_control::reset_agreement::{ResetAgreement, ServiceBackend, Vote};
+use phalanx_control::overrides::{OverrideEvent, OverrideRequest, OverrideValue, Subject, WireOverrides};
+use phalanx_control::peer_replies::{NoReply, Replies};
 use phalanx_fitness::{Evidence, Isolation, Outage, Queries, Reports, Serves, Verdict, judge};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::{BackendKey, ServiceKey};
+use phalanx_verdicts::{Output, Paths, Question, ServiceBackend, Vote};
 
 use super::World;
 use super::event::Event;
-use super::node::{self, Node, TCP_PORT, VIP_V4, WALL_MS};
+use super::node::{self, TCP_PORT, VIP_V4, WALL_MS};
 use crate::coordination_schedule::CoordinationChange;
 use crate::faults::Fault;
 use crate::settings::Settings;
-use crate::surroundings::Checks;
 
 /// The daemon's intervals: of its periodic work, of a request's timeout, and of its wait after withdrawing its VIPs.
 const TURN: Duration = Duration::from_millis(250);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const WITHDRAWN_FOR: Duration = Duration::from_secs(1);
 
-/// The age of a backend's latest successful check, while it is reachable.
-const CHECK_AGE_MS: u64 = 500;
-
-/// The service that stands for all in overrides and queries.
+/// The service that stands for all in overrides.
 const SERVICE: ServiceKey =
     ServiceKey { address: std::net::IpAddr::V4(VIP_V4), port: TCP_PORT, protocol: phalanx_flow::key::TCP };
 
 /// One daemon's state machines, and its requests that await replies.
 #[derive(Default)]
 pub struct Coordination {
-    /// The overrides.
-    pub overrides: OverrideExchange,
     /// What the member concludes about itself.
     pub verdict: Verdict,
     outage: Outage,
     queries: Queries,
     reports: Reports,
-    resets: ResetAgreement,
     leave: LeaveSequence,
-    /// Since when the member reaches no backend.
-    outage_since: Option<Instant>,
     pending: BTreeMap<u64, Pending>,
     next_request: u64,
 }
@@ -58,7 +49,7 @@ struct Pending {
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
     Overrides(WireOverrides),
-    Votes(Vec<ServiceBackend>),
+    Votes(Question, Vec<ServiceBackend>),
     Serves(Vec<ServiceKey>),
 }
 
@@ -78,17 +69,8 @@ pub(crate) enum Input {
     Timeout { number: u64 },
 }
 
-fn key_of(settings: &Settings, backend: usize) -> ServiceBackend {
+pub(super) fn key_of(settings: &Settings, backend: usize) -> ServiceBackend {
     (SERVICE, BackendKey::of(&node::backend_id(settings, SERVICE.address, backend)))
-}
-
-/// Returns the backends that fail the member's own checks.
-fn unhealthy(node: &Node) -> impl Iterator<Item = usize> {
-    (0..node.dead.len()).filter(|backend| node.dead[*backend] || node.unreachable.contains(backend))
-}
-
-fn reaches_any(node: &Node) -> bool {
-    unhealthy(node).count() < node.dead.len()
 }
 
 /// Converts the replies to one kind of request.
@@ -108,8 +90,8 @@ impl World {
     }
 
     pub(super) fn start_coordination(&mut self, at: usize) {
-        let Some((own, _)) = self.coordination(at) else { return };
-        own.overrides.set_services([(SERVICE, "web".to_owned())]);
+        let Some(process) = self.nodes[at].process.as_mut() else { return };
+        process.backends.overrides.set_services([(SERVICE, "web".to_owned())]);
         self.send_input(TURN, at, self.nodes[at].life, Input::Turn);
     }
 
@@ -127,14 +109,18 @@ impl World {
                 let id = self.nodes[node].id;
                 let wall_ms =
                     (WALL_MS + self.now.as_millis() as u64).saturating_add_signed(self.nodes[node].skew_ms);
-                let Some((own, clock)) = self.coordination(node) else { return };
-                own.overrides.set(clock, wall_ms, id, vec![request]);
-                own.overrides.share();
+                let clock = self.nodes[node].clock(self.epoch, self.now);
+                let Some(process) = self.nodes[node].process.as_mut() else { return };
+                process.backends.overrides.set(clock, wall_ms, id, vec![request]);
+                process.backends.overrides.share();
                 self.after_coordination(node);
             }
             CoordinationChange::Unreachable(node, ref backends) => {
                 self.nodes[node].unreachable = backends.iter().copied().collect();
-                self.select_backends(node, false);
+                for backend in 0..self.backends.len() {
+                    self.decide_check(node, backend);
+                }
+                self.after_verdicts(node);
             }
         }
     }
@@ -146,9 +132,10 @@ impl World {
         match input {
             Input::Turn => {
                 self.send_input(TURN, at, life, Input::Turn);
+                self.check_backends(at);
                 self.judge_fitness(at);
                 if !self.settings.coordination {
-                    return;
+                    return self.after_verdicts(at);
                 }
                 self.coordination_turn(at);
             }
@@ -178,26 +165,22 @@ impl World {
         self.after_coordination(at);
     }
 
-    fn passes_checks(&self, at: usize) -> bool {
-        reaches_any(&self.nodes[at]) && self.surroundings.checks == Checks::Pass
-    }
-
     /// Judges a member by its observations. Only with coordination does it ask its peers, and so step aside.
     fn judge_fitness(&mut self, at: usize) {
-        let Some(contact) = self.observe(at, reaches_any(&self.nodes[at])) else { return };
-        let passes_checks = self.passes_checks(at);
+        let Some(contact) = self.observe(at) else { return };
         let entry = &mut self.nodes[at];
         let clock = entry.clock(self.epoch, self.now);
         let Some(process) = entry.process.as_mut() else { return };
         let own = &mut process.coordination;
-        own.outage_since = (!passes_checks).then(|| own.outage_since.unwrap_or(clock));
-        own.outage = Outage::default();
-        own.outage.services.extend(own.outage_since.map(|since| (SERVICE, since)));
+        process.backends.with(clock, |verdicts, context| verdicts.handle_timeout(context, Paths::default()));
+        own.outage = process.backends.verdicts.outage(clock);
         if process.observer.reaches_clients == Some(false) {
-            own.outage.services.entry(SERVICE).or_insert(clock);
-            own.outage.clients.insert(SERVICE, None);
+            for service in process.control.planner().services() {
+                own.outage.services.entry(service.key()).or_insert(clock);
+                own.outage.clients.insert(service.key(), None);
+            }
+            own.outage.all = true;
         }
-        own.outage.all = !own.outage.is_empty();
         let evidence = Evidence {
             local: entry.id,
             view: process.control.view(),
@@ -209,31 +192,17 @@ impl World {
         own.verdict = judge(clock, &evidence, &std::mem::take(&mut own.reports), &own.verdict);
         let query = own.queries.poll_query(clock, &evidence);
         process.control.set_cut_off(own.verdict.isolation == Isolation::CutOff);
+        process.backends.verdicts.handle_isolation(own.verdict.isolation);
         if let Some((members, query)) = query {
             self.ask(at, &members, &Request::Serves(query.services));
         }
     }
 
     fn coordination_turn(&mut self, at: usize) {
-        let passes_checks = self.passes_checks(at);
-        let entry = &mut self.nodes[at];
-        let id = entry.id;
-        let clock = entry.clock(self.epoch, self.now);
-        // As in the daemon, nothing is reset while no backend passes its check.
-        let to_reset = unhealthy(entry)
-            .filter(|_| passes_checks)
-            .map(|backend| key_of(&self.settings, backend))
-            .collect();
-        let Some(process) = entry.process.as_mut() else { return };
-        let own = &mut process.coordination;
-        own.overrides.handle_timeout(clock);
-        own.resets.handle_unhealthy(clock, to_reset);
-        let voters = live_peers(process.control.view(), id);
-        let query = own.resets.poll_query(clock);
-        let steps = own.leave.handle_timeout(clock);
-        if let Some(asked) = query {
-            self.ask(at, &voters, &Request::Votes(asked));
-        }
+        let clock = self.nodes[at].clock(self.epoch, self.now);
+        let Some(process) = self.nodes[at].process.as_mut() else { return };
+        process.backends.overrides.handle_timeout(clock);
+        let steps = process.coordination.leave.handle_timeout(clock);
         self.take_leave_steps(at, steps);
     }
 
@@ -255,11 +224,9 @@ impl World {
 
     fn answer(&mut self, at: usize, request: Request) -> Option<Reply> {
         let fault = self.settings.fault;
-        let is_served =
-            self.passes_checks(at) && self.nodes[at].process.as_ref()?.observer.reaches_clients == Some(true);
-        let failing: BTreeSet<_> =
-            unhealthy(&self.nodes[at]).map(|backend| key_of(&self.settings, backend)).collect();
-        let (own, clock) = self.coordination(at)?;
+        let clock = self.nodes[at].clock(self.epoch, self.now);
+        let process = self.nodes[at].process.as_mut()?;
+        let own = &mut process.backends;
         match request {
             Request::Overrides(_) if fault == Some(Fault::OverridesIgnored) => None,
             Request::Serves(_) if fault == Some(Fault::ServesUnanswered) => None,
@@ -267,30 +234,42 @@ impl World {
                 own.overrides.handle_request(clock, received);
                 Some(Reply::Overrides(own.overrides.overrides().to_wire(clock)))
             }
-            Request::Votes(asked) => {
-                let fails = |backend| failing.contains(backend) || fault == Some(Fault::VotesForged);
-                let vote = |backend| if fails(backend) { Vote::Unhealthy } else { Vote::NotUnhealthy };
-                Some(Reply::Votes(asked.iter().map(vote).collect()))
+            Request::Votes(_, asked) if fault == Some(Fault::VotesForged) => {
+                Some(Reply::Votes(vec![Vote::Unhealthy; asked.len()]))
+            }
+            Request::Votes(_, asked) => {
+                Some(Reply::Votes(own.verdicts.votes(clock, own.overrides.overrides(), &asked)))
             }
             Request::Serves(asked) => {
-                Some(Reply::Serves(own.outage.serves(&asked, |_| is_served.then_some(CHECK_AGE_MS))))
+                let reaches_clients = process.observer.reaches_clients == Some(true);
+                let age_of_pass = own.verdicts.ages_of_passes(clock, HashSet::new());
+                let serves = process
+                    .coordination
+                    .outage
+                    .serves(&asked, |key| age_of_pass(key).filter(|_| reaches_clients));
+                Some(Reply::Serves(serves))
             }
         }
     }
 
     fn finish_request(&mut self, at: usize, number: u64) {
-        let Some((own, clock)) = self.coordination(at) else { return };
+        let clock = self.nodes[at].clock(self.epoch, self.now);
+        let Some(process) = self.nodes[at].process.as_mut() else { return };
+        let own = &mut process.coordination;
         let Some(Pending { request, replies }) = own.pending.remove(&number) else { return };
         match request {
             Request::Overrides(_) => {
                 let of = |reply| if let Reply::Overrides(overrides) = reply { Some(overrides) } else { None };
                 typed(replies, of)
                     .into_iter()
-                    .for_each(|(peer, reply)| own.overrides.handle_reply(clock, peer, reply));
+                    .for_each(|(peer, reply)| process.backends.overrides.handle_reply(clock, peer, reply));
             }
-            Request::Votes(_) => {
+            Request::Votes(question, _) => {
                 let of = |reply| if let Reply::Votes(votes) = reply { Some(votes) } else { None };
-                own.resets.handle_replies(clock, &typed(replies, of));
+                let replies = typed(replies, of);
+                process
+                    .backends
+                    .with(clock, |verdicts, context| verdicts.handle_votes(context, question, &replies));
             }
             Request::Serves(_) => {
                 let of = |reply| if let Reply::Serves(serves) = reply { Some(serves) } else { None };
@@ -299,28 +278,35 @@ impl World {
         }
     }
 
-    /// Puts the drains and the agreed resets in force, and sends the overrides where they are due.
+    /// Puts the drains in force, and sends the overrides where they are due.
     fn after_coordination(&mut self, at: usize) {
-        let keys: Vec<_> = (0..self.backends.len()).map(|backend| key_of(&self.settings, backend)).collect();
-        let Some((own, clock)) = self.coordination(at) else { return };
-        while own.overrides.poll_event().is_some() {}
-        let those = |is_one: &dyn Fn(&ServiceBackend) -> bool| {
-            (0..keys.len()).filter(|at| is_one(&keys[*at])).collect()
-        };
-        let drained: BTreeSet<usize> = those(&|(service, backend)| {
-            let set = own.overrides.overrides().get(clock, &Subject::Backend(*service, *backend));
-            set.is_some_and(|set| set.value == OverrideValue::Drain)
-        });
-        let reset: BTreeSet<usize> = those(&|backend| own.resets.is_agreed(backend));
-        let (peers, request) =
-            (own.overrides.poll_peers(), Request::Overrides(own.overrides.overrides().to_wire(clock)));
-        for peer in peers {
+        let clock = self.nodes[at].clock(self.epoch, self.now);
+        let Some(process) = self.nodes[at].process.as_mut() else { return };
+        let overrides = &mut process.backends.overrides;
+        let events: Vec<OverrideEvent> = std::iter::from_fn(|| overrides.poll_event()).collect();
+        let request = Request::Overrides(overrides.overrides().to_wire(clock));
+        for peer in overrides.poll_peers() {
             self.ask(at, &[peer], &request);
         }
-        let entry = &mut self.nodes[at];
-        if (&entry.drained, &entry.reset) != (&drained, &reset) {
-            (entry.drained, entry.reset) = (drained, reset);
-            self.select_backends(at, false);
+        if events.contains(&OverrideEvent::Changed) {
+            self.reload_backends(at, false);
+        }
+        self.after_verdicts(at);
+    }
+
+    /// Carries out the outputs of a member's verdicts.
+    pub(super) fn after_verdicts(&mut self, at: usize) {
+        while let Some(output) =
+            self.nodes[at].process.as_mut().and_then(|process| process.backends.verdicts.poll_output())
+        {
+            match output {
+                Output::Reselect => self.select_backends(at),
+                Output::AskVotes(question, peers, backends) => {
+                    self.ask(at, &peers, &Request::Votes(question, backends))
+                }
+                // The schedule says when checks end, and each backend has a result from the start.
+                Output::Changed(_) | Output::CheckNow(_) | Output::AskResults(_) => {}
+            }
         }
     }
 

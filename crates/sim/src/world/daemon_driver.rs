@@ -6,11 +6,13 @@ use std::time::Duration;
 use phalanx_control::Event as ControlEvent;
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::Forwarder as _;
-use phalanx_membership::{Event as MemberEvent, Membership, View};
+use phalanx_membership::{DownReason, Event as MemberEvent, Membership, View};
 use phalanx_replication::Ranking as _;
+use phalanx_verdicts::LostMember;
 use rand::RngExt as _;
 
 use super::World;
+use super::backend_verdicts::Configuration;
 use super::event::Event;
 use super::node;
 use crate::faults::{self, Fault};
@@ -48,16 +50,16 @@ impl World {
             return;
         }
         let seed = self.seeds.random();
-        let usable: Vec<bool> = self.backends.iter().map(|backend| backend.usable && backend.alive).collect();
-        let dead: Vec<bool> = self.backends.iter().map(|backend| !backend.alive).collect();
+        let is_enabled = self.backends.iter().map(|backend| backend.usable).collect();
+        let dead = (0..self.backends.len()).filter(|backend| !self.backends[*backend].alive).collect();
         let (epoch, now) = (self.epoch, self.now);
         let entry = &mut self.nodes[at];
         entry.life += 1;
         if entry.forwarder.is_none() {
             entry.boot += 1;
         }
-        (entry.usable, entry.dead) = (usable, dead);
-        (entry.drained, entry.reset) = Default::default();
+        entry.is_enabled = is_enabled;
+        entry.noticed_dead = dead;
         entry.leaving = false;
         entry.stalled = None;
         entry.steady_since = now;
@@ -295,8 +297,12 @@ impl World {
                     process.control.handle_isolation(clock);
                 }
             }
-            MemberEvent::MemberUp(id) => self.log(|| format!("m{name} sees m{id} join")),
+            MemberEvent::MemberUp(id) => {
+                self.log(|| format!("m{name} sees m{id} join"));
+                self.note_lost(at, id, false);
+            }
             MemberEvent::MemberDown { id, reason } => {
+                self.note_lost(at, id, reason == DownReason::Confirmed);
                 self.log(|| format!("m{name} removes m{id}: {reason:?}"));
             }
             MemberEvent::Liveness { id, liveness } => {
@@ -316,6 +322,18 @@ impl World {
         }
     }
 
+    /// Tells a member's verdicts whether a peer is confirmed dead.
+    fn note_lost(&mut self, at: usize, peer: phalanx_flow::MemberId, is_lost: bool) {
+        let site = self.node_of(peer).map(|peer| self.nodes[peer].site.clone()).unwrap_or_default();
+        let Some(process) = self.nodes[at].process.as_mut() else { return };
+        if is_lost {
+            process.backends.lost.insert(peer, LostMember { site, is_remote: false });
+        } else {
+            process.backends.lost.remove(&peer);
+        }
+        process.backends.handle_view(process.control.view());
+    }
+
     fn view(&mut self, at: usize, view: Arc<View>) {
         let Some(before) = self.nodes[at].process.as_ref().map(|process| Arc::clone(process.control.view()))
         else {
@@ -328,6 +346,7 @@ impl World {
         }
         let Some(process) = self.nodes[at].process.as_mut() else { return };
         process.control.handle_view(clock, Arc::clone(&view));
+        process.backends.handle_view(&view);
         let gone: Vec<usize> = process
             .links
             .keys()
@@ -399,9 +418,10 @@ impl World {
         process.tick = None;
         process.control.set_site_delay(self.settings.site_delay);
         process.control.handle_timeout(clock);
-        if process.slow_start.poll_timeout().is_some_and(|due| due <= clock) {
-            self.select_backends(at, false);
+        if process.next_slow_start_step.is_some_and(|due| due <= clock) {
+            self.select_backends(at);
         }
+        self.after_verdicts(at);
         self.deliver_sent(at);
         self.exchange_nat_replies(at);
         self.after_control(at);
@@ -490,46 +510,62 @@ impl World {
         }
     }
 
-    /// Delivers a backend's health status to a member.
+    /// Lets a backend's change reach a member: its checks decide, or its configuration enables or drains the backend.
     pub(super) fn health(&mut self, at: usize, backend: usize, usable: bool) {
-        let dead = self.backends.get(backend).is_some_and(|backend| !backend.alive);
+        let is_dead = self.backends.get(backend).is_some_and(|backend| !backend.alive);
         let entry = &mut self.nodes[at];
-        let usable = usable && !dead;
-        let Some(known) = entry.usable.get(backend) else { return };
-        if (*known, entry.dead[backend]) == (usable, dead) && !entry.lacks.contains(&backend) {
-            return;
-        }
-        entry.usable[backend] = usable;
-        entry.dead[backend] = dead;
+        let Some(&was_enabled) = entry.is_enabled.get(backend) else { return };
+        // A dead backend stays in the configuration.
+        let is_enabled = if is_dead { was_enabled } else { usable };
         // A lagging member learns about a new backend through a configuration reload.
         let catches_up = entry.lacks.contains(&backend);
+        if is_enabled == was_enabled && is_dead == entry.noticed_dead.contains(&backend) && !catches_up {
+            return;
+        }
+        entry.is_enabled[backend] = is_enabled;
+        if is_dead {
+            entry.noticed_dead.insert(backend);
+        } else {
+            entry.noticed_dead.remove(&backend);
+        }
         if catches_up {
             entry.lacks = 0..0;
         }
-        self.select_backends(at, catches_up || self.settings.nat);
+        self.decide_check(at, backend);
+        self.reload_backends(at, catches_up || self.settings.nat);
     }
 
-    /// Passes the member's current lists of backends to its control plane, after its services if `reloads`.
-    pub(super) fn select_backends(&mut self, at: usize, reloads: bool) {
+    /// Has a member's checks of a backend decide at once.
+    pub(super) fn decide_check(&mut self, at: usize, backend: usize) {
         let entry = &mut self.nodes[at];
         let clock = entry.clock(self.epoch, self.now);
-        let reloaded = reloads.then(|| node::services(&self.settings, entry));
-        let mut lists = node::usable_lists(&self.settings, entry);
-        let id = entry.id;
-        let elsewhere = node::usable_elsewhere(&self.settings, entry);
-        let failed = node::failed_lists(&self.settings, entry);
+        let outcome = entry.check_outcome(backend);
+        if let Some(process) = entry.process.as_mut() {
+            process.backends.decide(clock, backend, outcome);
+        }
+    }
+
+    /// Puts a member's configuration and overrides in force. With `has_new_list`, its services have other backends.
+    pub(super) fn reload_backends(&mut self, at: usize, has_new_list: bool) {
+        let entry = &mut self.nodes[at];
+        let clock = entry.clock(self.epoch, self.now);
+        let planned = has_new_list.then(|| node::services(&self.settings, entry));
+        let file = Configuration::of(&self.settings, entry);
+        let outcomes: Vec<_> = (0..self.backends.len()).map(|backend| entry.check_outcome(backend)).collect();
         let Some(process) = entry.process.as_mut() else { return };
-        if let Some(services) = reloaded {
+        if let Some(services) = planned {
             process.control.set_services(&services);
         }
-        let services = process.control.planner().services().zip(&mut lists);
-        let ramps = services
-            .map(|(service, usable)| (service.key(), self.settings.balance.slow_start, &mut usable[..]));
-        let is_active = process.last_view.get(id).is_some_and(phalanx_membership::MemberView::is_in_force);
-        process.slow_start.apply(clock, is_active, ramps);
-        process.control.set_usable(clock, &lists);
-        process.control.set_usable_by_site(clock, &elsewhere);
-        process.control.set_failed(clock, &failed);
+        process.backends.reload(clock, &self.settings, &file, |backend| outcomes[backend]);
+        self.select_backends(at);
+        self.after_verdicts(at);
+    }
+
+    /// Puts a new selection of backends in force on a member.
+    pub(super) fn select_backends(&mut self, at: usize) {
+        let clock = self.nodes[at].clock(self.epoch, self.now);
+        let Some(process) = self.nodes[at].process.as_mut() else { return };
+        process.next_slow_start_step = process.backends.install(clock, &mut process.control);
         self.exchange_nat_replies(at);
         self.after_control(at);
     }

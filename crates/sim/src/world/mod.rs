@@ -1,6 +1,7 @@
 //! The simulated world and its event loop: one thread, one ordered queue, and generators derived from one seed.
 
 mod apply_changes;
+mod backend_verdicts;
 mod catalog_daemon;
 mod catalog_driver;
 pub mod catalog_history;
@@ -170,11 +171,9 @@ impl World {
                 let most = settings.skew.as_millis() as i64;
                 rng.random_range(-most..=most) + settings.clock_lead_ms(node::WALL_MS).cast_signed()
             },
-            usable: Vec::new(),
-            dead: Vec::new(),
+            is_enabled: Vec::new(),
+            noticed_dead: BTreeSet::new(),
             unreachable: BTreeSet::new(),
-            drained: BTreeSet::new(),
-            reset: BTreeSet::new(),
             lacks: 0..0,
             leaving: false,
             checkpoint: None,

@@ -11,15 +11,16 @@ use std::time::{Duration, Instant};
 use phalanx_control::nat_reply_exchange::NatReplyExchange;
 use phalanx_control::planner::REMAPPED;
 use phalanx_control::{
-    Control, FailedBackends, Planner, PlannerSettings, SavedHolds, Service, Settings as ControlSettings,
-    SharedTables, Snapshot,
+    Control, Planner, PlannerSettings, SavedHolds, Service, Settings as ControlSettings, SharedTables,
+    Snapshot,
 };
-use phalanx_flow::backend_slots::RankedBackend;
 use phalanx_flow::{BackendId, MemberId, MemberSlot, Method};
 use phalanx_forwarder::Handoff;
 use phalanx_membership::{Config, Digest, Echoes, KeyRing, Membership, Metadata, SharedSettings, View};
 use phalanx_replication::{Policy, Replicator};
+use phalanx_verdicts::Outcome;
 
+use super::backend_verdicts::{BackendVerdicts, Configuration};
 use super::catalog_driver;
 use super::coordination::Coordination;
 use super::event::Event;
@@ -42,6 +43,9 @@ pub const VIP_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, 1);
 pub const TCP_PORT: u16 = 443;
 /// The port of the UDP service.
 pub const UDP_PORT: u16 = 4433;
+
+/// The port of the tunnels to the backends.
+pub(super) const GUE_PORT: u16 = 6080;
 
 /// The port of NAT backends.
 pub(super) const NAT_PORT: u16 = 8443;
@@ -79,7 +83,10 @@ pub struct Process {
     pub coordination: Coordination,
     pub(super) observer: super::observation::Observer,
     pub(super) nat_exchange: NatReplyExchange,
-    pub(super) slow_start: phalanx_control::slow_start::SlowStart,
+    /// Its verdicts on the backends.
+    pub backends: BackendVerdicts,
+    /// When a slow start gives a backend its next weight.
+    pub(super) next_slow_start_step: Option<Instant>,
 }
 
 /// A member's host.
@@ -111,16 +118,12 @@ pub struct Node {
     pub(super) cramped: Option<usize>,
     pub(super) drift_ppm: i64,
     pub(super) skew_ms: i64,
-    /// For each backend, whether this member currently sends new flows to it.
-    pub(super) usable: Vec<bool>,
-    /// For each backend, whether this member knows that it is dead.
-    pub(crate) dead: Vec<bool>,
+    /// For each backend, whether this member's configuration lets it take new flows.
+    pub(super) is_enabled: Vec<bool>,
+    /// The dead backends whose failure has reached this member's checks.
+    pub(super) noticed_dead: BTreeSet<usize>,
     /// The backends to which this member's path is broken.
     pub(super) unreachable: BTreeSet<usize>,
-    /// The backends that overrides drain on this member.
-    pub drained: BTreeSet<usize>,
-    /// The backends whose TCP connections this member resets.
-    pub reset: BTreeSet<usize>,
     /// The backends that the other members' configurations have and this one lacks.
     pub(super) lacks: Range<usize>,
     pub(super) leaving: bool,
@@ -148,15 +151,22 @@ impl Node {
     /// Returns the dead backends to which the member must send no SYN. Without its daemon it has an old plan, and
     /// without a usable backend it fails open.
     pub fn avoided_backends(&self) -> BTreeSet<usize> {
-        let known = || (0..self.dead.len()).filter(|backend| !self.lacks.contains(backend));
-        if !self.runs() || !known().any(|backend| self.is_usable(backend)) {
-            return BTreeSet::new();
-        }
-        known().filter(|backend| self.dead[*backend]).collect()
+        let process = self.process.as_ref().filter(|process| self.runs() && !process.backends.fails_open());
+        process.map(|process| &process.backends.unhealthy() & &self.noticed_dead).unwrap_or_default()
     }
 
-    fn is_usable(&self, backend: usize) -> bool {
-        self.usable[backend] && !self.unreachable.contains(&backend) && !self.drained.contains(&backend)
+    /// Returns true if this member's daemon finds the backend unhealthy.
+    pub fn finds_unhealthy(&self, backend: usize) -> bool {
+        self.process.as_ref().is_some_and(|process| process.backends.unhealthy().contains(&backend))
+    }
+
+    /// Returns what this member's check of a backend gets, unless the surroundings interfere.
+    pub(super) fn check_outcome(&self, backend: usize) -> Outcome {
+        if self.noticed_dead.contains(&backend) || self.unreachable.contains(&backend) {
+            Outcome::Silent
+        } else {
+            Outcome::Passed
+        }
     }
 
     /// Returns true if the daemon is running and not paused.
@@ -180,7 +190,7 @@ impl Node {
     }
 
     /// Returns this member's clock at virtual time `at`.
-    pub(super) fn clock(&self, epoch: Instant, at: Duration) -> Instant {
+    pub(crate) fn clock(&self, epoch: Instant, at: Duration) -> Instant {
         epoch + self.elapsed(at)
     }
 
@@ -226,12 +236,17 @@ pub fn backend_id(settings: &Settings, vip: IpAddr, backend: usize) -> BackendId
         }
         _ => Ipv4Addr::new(198, 51, 100, host).into(),
     };
-    let (method, port) = match settings {
-        Settings { nat: true, .. } => (Method::Nat, NAT_PORT),
-        Settings { snat: true, .. } => (Method::Snat, NAT_PORT),
-        _ => (Method::Gue, 6080),
-    };
-    BackendId::new(address, method, port)
+    let method = method(settings);
+    BackendId::new(address, method, if method == Method::Gue { GUE_PORT } else { NAT_PORT })
+}
+
+/// Returns the forwarding method of all services.
+pub(super) const fn method(settings: &Settings) -> Method {
+    match settings {
+        Settings { nat: true, .. } => Method::Nat,
+        Settings { snat: true, .. } => Method::Snat,
+        _ => Method::Gue,
+    }
 }
 
 /// Returns the index of a backend.
@@ -239,8 +254,13 @@ pub fn backend_number(id: &BackendId) -> usize {
     usize::from(id.address[15]) - 1
 }
 
+/// Returns the index of the backend with this address.
+pub(super) fn number_of_address(address: IpAddr) -> usize {
+    backend_number(&BackendId::new(address, Method::Gue, GUE_PORT))
+}
+
 /// Returns the VIPs.
-fn addresses(settings: &Settings) -> Vec<IpAddr> {
+pub(super) fn addresses(settings: &Settings) -> Vec<IpAddr> {
     let both = [IpAddr::V4(VIP_V4), IpAddr::V6(VIP_V6)];
     both.into_iter().take(if settings.ipv6 > 0.0 { 2 } else { 1 }).collect()
 }
@@ -248,19 +268,31 @@ fn addresses(settings: &Settings) -> Vec<IpAddr> {
 /// Returns true if the member's TCP services lack this backend because it is drained. That is so with NAT, where it
 /// makes the backend's replies depend on retained entries. UDP flows would be evicted.
 fn is_removed(settings: &Settings, node: &Node, backend: usize) -> bool {
-    let is_known = |other: usize| !node.lacks.contains(&other);
-    let has_usable = || (0..node.usable.len()).any(|other| is_known(other) && node.usable[other]);
-    settings.nat && !node.usable[backend] && !node.dead[backend] && has_usable()
+    let is_usable = |other: usize| {
+        node.is_enabled[other] && !node.lacks.contains(&other) && !node.noticed_dead.contains(&other)
+    };
+    settings.nat
+        && !node.is_enabled[backend]
+        && !node.noticed_dead.contains(&backend)
+        && (0..node.is_enabled.len()).any(is_usable)
+}
+
+/// Returns the backends that the member's services with this IP protocol have.
+pub(super) fn listed_backends(settings: &Settings, node: &Node, protocol: u8) -> Vec<usize> {
+    let is_left_out = |backend: usize| {
+        node.lacks.contains(&backend)
+            || protocol == phalanx_flow::key::TCP && is_removed(settings, node, backend)
+    };
+    (0..node.is_enabled.len()).filter(|backend| !is_left_out(*backend)).collect()
 }
 
 /// Returns the services, for the planner.
 pub(super) fn services(settings: &Settings, node: &Node) -> Vec<Service> {
     let backends = |vip, protocol| {
-        let is_listed = |backend: &usize| {
-            !(node.lacks.contains(backend)
-                || protocol == phalanx_flow::key::TCP && is_removed(settings, node, *backend))
-        };
-        (0..node.usable.len()).filter(is_listed).map(|backend| backend_id(settings, vip, backend)).collect()
+        listed_backends(settings, node, protocol)
+            .into_iter()
+            .map(|backend| backend_id(settings, vip, backend))
+            .collect()
     };
     let prefix = |vip: IpAddr| match (vip, settings.has_affinity_by_prefix()) {
         (IpAddr::V4(_), true) => 24,
@@ -313,55 +345,9 @@ pub(super) fn services(settings: &Settings, node: &Node) -> Vec<Service> {
         .collect()
 }
 
-/// Returns each service's backends for new flows, as this member sees them. If none is usable, it fails open to all.
-pub(super) fn usable_lists(settings: &Settings, node: &Node) -> Vec<Vec<RankedBackend>> {
-    usable_lists_at((node.id.0 as usize - 1) % settings.sites, settings, node)
-}
-
-/// Returns the result of [`usable_lists`] for every site, if sites prefer their own backends.
-pub(super) fn usable_elsewhere(settings: &Settings, node: &Node) -> Vec<Vec<Vec<RankedBackend>>> {
-    let sites = if settings.near { settings.sites } else { 0 };
-    (0..sites).map(|site| usable_lists_at(site, settings, node)).collect()
-}
-
-fn usable_lists_at(site: usize, settings: &Settings, node: &Node) -> Vec<Vec<RankedBackend>> {
-    let is_usable = |backend: &usize| node.is_usable(*backend);
-    let known = || (0..node.usable.len()).filter(|backend| !node.lacks.contains(backend));
-    let open = !known().any(|backend| is_usable(&backend));
-    let is_near = |backend: usize| backend % settings.sites == site;
-    let near = settings.near && known().any(|backend| is_usable(&backend) && is_near(backend));
-    let list = |vip| -> Vec<RankedBackend> {
-        known()
-            .filter(|backend| (open || is_usable(backend)) && (!near || is_near(*backend)))
-            .map(|backend| RankedBackend { id: backend_id(settings, vip, backend), weight: 1 })
-            .collect()
-    };
-    addresses(settings).into_iter().flat_map(|vip| [list(vip), list(vip)]).collect()
-}
-
-/// Returns each service's failed backends. UDP flows leave the dead ones, unless no backend is usable. TCP flows are reset
-/// only by agreement.
-pub(super) fn failed_lists(settings: &Settings, node: &Node) -> Vec<FailedBackends> {
-    let known = || (0..node.usable.len()).filter(|backend| !node.lacks.contains(backend));
-    let open = !known().any(|backend| node.usable[backend]);
-    let of_vip = |vip| {
-        let id = |backend| backend_id(settings, vip, backend);
-        let is_unhealthy = |backend: &usize| node.dead[*backend] || node.unreachable.contains(backend);
-        let unhealthy: Vec<BackendId> = known().filter(is_unhealthy).map(id).collect();
-        let reset = node.reset.iter().copied().map(id).collect();
-        let dead = known().filter(|backend| !open && node.dead[*backend]).map(id).collect();
-        [reset, dead].map(|evicted| FailedBackends {
-            unhealthy: unhealthy.clone(),
-            evicted,
-            ..FailedBackends::default()
-        })
-    };
-    addresses(settings).into_iter().flat_map(of_vip).collect()
-}
-
 /// Returns a stand-in for the digest of the member's backend lists.
 pub(super) fn list_digest(settings: &Settings, node: &Node) -> Digest {
-    let removed = (0..node.usable.len()).filter(|backend| is_removed(settings, node, *backend));
+    let removed = (0..node.is_enabled.len()).filter(|backend| is_removed(settings, node, *backend));
     Digest(removed.fold(node.lacks.len() as u64, |digest, backend| digest | 0x100 << backend))
 }
 
@@ -406,11 +392,15 @@ pub(super) fn start(
         // The daemon stores the reply table in its checkpoint.
         planner.retain_nat_replies(forwarder.plan().plan.nat_replies.iter().copied());
     }
-    for (service, usable) in usable_lists(settings, node).iter().enumerate() {
+    let mut backends = BackendVerdicts::new(node);
+    backends
+        .reload(clock, settings, &Configuration::of(settings, node), |backend| node.check_outcome(backend));
+    let (selection, failed) = backends.select(clock);
+    for (service, usable) in selection.usable.iter().enumerate() {
         planner.set_usable(service, usable, clock);
     }
-    planner.set_usable_by_site(&usable_elsewhere(settings, node), clock);
-    for (service, failed) in failed_lists(settings, node).iter().enumerate() {
+    planner.set_usable_by_site(&selection.by_site, clock);
+    for (service, failed) in failed.iter().enumerate() {
         planner.set_failed(service, failed, clock);
     }
     planner.expire(clock + REMAPPED);
@@ -500,7 +490,8 @@ pub(super) fn start(
         membership,
         control,
         last_view: Arc::default(),
-        slow_start: Default::default(),
+        backends,
+        next_slow_start_step: None,
         slots: BTreeMap::new(),
         echoes: Echoes::new(node.id, settings.timing.probe_period, clock),
         links: BTreeMap::new(),

@@ -1,6 +1,7 @@
 //! What a daemon observes of its router, its backends and its clients. The world's true state reaches
 //! [`phalanx_fitness::judge`] only as replies that arrive or do not.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
@@ -8,16 +9,15 @@ use phalanx_fitness::prober::{Pace, Prober, Way};
 use phalanx_fitness::router_watch::RouterWatch;
 use phalanx_fitness::routers::{RouterPath, RouterState, RouterTest, SitePings, working_gateway};
 use phalanx_fitness::{Contact, Silences};
+use phalanx_verdicts::Outcome;
 
 use super::World;
+use super::backend_verdicts::CHECK_INTERVAL;
 use crate::faults::Fault;
 use crate::surroundings::{Checks, GatewayFault, Pings, SurroundingChange};
 
 const ROUTER: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 254));
 const ROUTER_MAC: [u8; 6] = [2, 0, 0, 0, 0, 254];
-
-/// The interval of the checks, which is also their timeout.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A router with a rate limit answers one ping in this time.
 const LIMITED_PING_EVERY: Duration = Duration::from_millis(500);
@@ -41,8 +41,8 @@ pub(super) struct Observer {
     gateways: Prober<bool>,
     working_gateway: Option<IpAddr>,
     checked_at: Instant,
-    last_backend_reply: Option<Instant>,
-    are_checks_silent: bool,
+    /// The backends whose running check has got no reply.
+    awaited_checks: BTreeSet<usize>,
     /// Whether its replies reach the clients, or `None` while it is unsure.
     pub(super) reaches_clients: Option<bool>,
 }
@@ -57,8 +57,7 @@ impl Observer {
             gateways: Prober::new(Pace::OF_GATEWAYS),
             working_gateway: None,
             checked_at: clock,
-            last_backend_reply: None,
-            are_checks_silent: false,
+            awaited_checks: BTreeSet::new(),
             reaches_clients: None,
         }
     }
@@ -82,17 +81,6 @@ impl Observer {
         let of_peers = if has_other_gateway { &of_peers[..] } else { &[] };
         self.working_gateway = working_gateway(self.gateways.streak(&true), of_peers, self.working_gateway);
     }
-
-    fn check_backends(&mut self, clock: Instant, get_reply: bool) {
-        if clock >= self.checked_at + CHECK_INTERVAL {
-            // A check without a reply counts only once it has timed out.
-            self.are_checks_silent = !get_reply && self.last_backend_reply != Some(self.checked_at);
-            self.checked_at = clock;
-            if get_reply {
-                self.last_backend_reply = Some(clock);
-            }
-        }
-    }
 }
 
 impl World {
@@ -104,8 +92,37 @@ impl World {
         }
     }
 
-    /// Runs a member's tests that are due. `has_backends` is false if no backend is alive and within its reach.
-    pub(super) fn observe(&mut self, at: usize, has_backends: bool) -> Option<Contact> {
+    /// Checks a member's backends, if that is due.
+    pub(super) fn check_backends(&mut self, at: usize) {
+        let node = &mut self.nodes[at];
+        let clock = node.clock(self.epoch, self.now);
+        let outcome = |backend: usize| match (node.check_outcome(backend), self.surroundings.checks) {
+            _ if node.is_unplugged => Outcome::Silent,
+            (Outcome::Silent, _) | (_, Checks::Dropped) => Outcome::Silent,
+            (_, Checks::Fail) => Outcome::Rejected,
+            (outcome, Checks::Pass) => outcome,
+        };
+        let checked = (0..self.backends.len()).filter(|backend| !self.backends[*backend].fails_checks);
+        let outcomes: Vec<(usize, Outcome)> = checked.map(|backend| (backend, outcome(backend))).collect();
+        let Some(process) = node.process.as_mut() else { return };
+        if clock < process.observer.checked_at + CHECK_INTERVAL {
+            return;
+        }
+        process.observer.checked_at = clock;
+        let timed_out = std::mem::take(&mut process.observer.awaited_checks);
+        for (backend, outcome) in outcomes {
+            // A check without a reply counts only once it has timed out.
+            if outcome == Outcome::Silent {
+                process.observer.awaited_checks.insert(backend);
+            }
+            if outcome != Outcome::Silent || timed_out.contains(&backend) {
+                process.backends.record(clock, backend, outcome, false);
+            }
+        }
+    }
+
+    /// Runs a member's tests of its router that are due, and returns what it hears from outside the cluster.
+    pub(super) fn observe(&mut self, at: usize) -> Option<Contact> {
         let is_answered = |peer: &usize| {
             self.nodes[*peer]
                 .process
@@ -143,7 +160,6 @@ impl World {
             clock,
             gateway_fault == Some(GatewayFault::Dead) && fault != Some(Fault::GatewayUntested),
         );
-        own.check_backends(clock, is_plugged && has_backends && self.surroundings.checks != Checks::Dropped);
 
         let test = RouterTest {
             router: ROUTER,
@@ -170,21 +186,22 @@ impl World {
         // In half of the seeds an unplugged link keeps its carrier, and in half the backends are behind the router.
         let loses_carrier = self.settings.seed.is_multiple_of(2);
         let has_backends_on_lan = (self.settings.seed / 2).is_multiple_of(2);
-        Some(Contact {
+        let mut contact = Contact {
             misses_members: core.misses_members,
             has_ceded: false,
             silences: Silences {
                 links: loses_carrier && !is_plugged,
                 routers: test.discovery == RouterState::Silent,
-                checks: own.are_checks_silent,
                 ..Silences::default()
             },
-            last_backend_reply: own.last_backend_reply,
+            last_backend_reply: None,
             last_client_packet: core.last_client_packet,
             hears_backends_lan: has_backends_on_lan
                 && test.discovery == RouterState::Answering
                 && (is_plugged || !loses_carrier),
-        })
+        };
+        process.backends.verdicts.add_backend_contact(&mut contact, BTreeSet::new);
+        Some(contact)
     }
 }
 

@@ -98,7 +98,10 @@ impl World {
         let Some(process) = self.nodes[at].process.as_mut() else { return };
         process.links.insert(peer, link);
         process.control.handle_connected(clock, MemberId(peer as u32 + 1));
-        process.coordination.overrides.handle_connected(MemberId(peer as u32 + 1));
+        process.backends.overrides.handle_connected(MemberId(peer as u32 + 1));
+        process
+            .backends
+            .with(clock, |verdicts, context| verdicts.handle_connected(context, MemberId(peer as u32 + 1)));
         self.after_control(at);
     }
 
@@ -110,7 +113,8 @@ impl World {
         }
         process.links.remove(&peer);
         process.control.handle_disconnected(clock, MemberId(peer as u32 + 1));
-        process.coordination.overrides.handle_disconnected(MemberId(peer as u32 + 1));
+        process.backends.overrides.handle_disconnected(MemberId(peer as u32 + 1));
+        process.backends.verdicts.handle_disconnected(MemberId(peer as u32 + 1));
         self.after_control(at);
         self.redial(at, peer);
     }

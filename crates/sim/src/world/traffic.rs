@@ -170,6 +170,8 @@ impl Flow {
 /// A simulated backend.
 #[derive(Clone, Debug, Default)]
 pub struct Backend {
+    /// It serves its connections, but fails the checks of its TCP services.
+    pub(super) fails_checks: bool,
     /// It replies to packets.
     pub alive: bool,
     /// It should receive new flows.

@@ -7,7 +7,6 @@ mod chaos;
 mod coordination;
 mod random_seeds;
 mod service_features;
-mod single_writer;
 mod sites;
 mod source_nat;
 mod stale_records;

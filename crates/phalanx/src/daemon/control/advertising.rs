@@ -11,10 +11,10 @@ use phalanx_advertise::{
 use phalanx_config::{Config, OwnerSite};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Forwarder;
-use phalanx_health::HealthTable;
 use phalanx_membership::{ClusterView, Digest, KeyRing, View};
 use phalanx_services::Effective;
 use phalanx_status::{Code, Problems, Reporter, Severity, condition};
+use phalanx_verdicts::HealthTable;
 
 use super::withdrawal::Withdrawal;
 use crate::daemon::peer_rpc::{self, Limits};
@@ -70,7 +70,7 @@ impl Advertising {
         let file = selection.overlay.configuration.file();
         let effective = &selection.overlay.effective;
         let digest = Digest(effective.configured.backends_digest);
-        self.advertiser.set_services(now, &effective.services, digest, &selection.health);
+        self.advertiser.set_services(now, &effective.services, digest, &selection.backends.health);
         self.hooks.set(&file.hooks);
         self.trackers.set(&file.trackers);
         self.advertiser.arp_budget().set_limit(file.member.arp_rate_limit);

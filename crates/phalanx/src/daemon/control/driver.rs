@@ -1,8 +1,8 @@
 //! The methods of [`ControlDriver`](super::ControlDriver) that are not part of its main loop.
 
 pub(super) mod apply;
-mod automatic_drains;
 mod fitness;
 mod operator_requests;
 mod other_sites;
 mod peer_requests;
+mod verdicts;

@@ -6,10 +6,9 @@
 use std::net::IpAddr;
 
 use phalanx_control::peer_replies::Replies;
-use phalanx_control::reset_agreement::{ServiceBackend, Vote};
 use phalanx_fitness::Serves;
 use phalanx_forwarder::NatReply;
-use phalanx_health::HealthChange;
+use phalanx_verdicts::{HealthChange, Question, ServiceBackend, Vote};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TryRecvError;
 
@@ -59,9 +58,7 @@ pub(in crate::daemon) enum Finished {
     DirectoryState(Replies<Opaque>),
     PushPull(Replies<Opaque>),
     Overrides(Replies<OverridesReply>),
-    Votes(Replies<Vec<Vote>>),
-    DrainVotes(Replies<Vec<Vote>>),
-    FailoverVotes(Replies<Vec<Vote>>),
+    Votes(Question, Replies<Vec<Vote>>),
     Serves(Replies<Serves>),
     Gateways(Replies<Vec<IpAddr>>),
     CheckResults(Replies<Vec<(ServiceBackend, bool)>>),

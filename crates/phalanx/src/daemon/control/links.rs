@@ -43,20 +43,11 @@ impl Links {
         &self,
         members: Vec<MemberId>,
         request: R,
-        then: fn(Replies<R::Reply>) -> Finished,
+        then: impl FnOnce(Replies<R::Reply>) -> Finished + Send + 'static,
     ) {
         let (replies, finished) =
             (self.peers.ask_all(members, request, peer_rpc::Limits::DEFAULT), self.finished.clone());
         tokio::spawn(async move { drop(finished.send(then(replies.await))) });
-    }
-
-    pub(super) fn is_connected(&self, peer: MemberId) -> bool {
-        self.open.contains_key(&peer)
-    }
-
-    /// Returns the connected peers that share this member's row table.
-    pub(super) fn connected(&self) -> Vec<MemberId> {
-        self.open.keys().filter(|peer| self.expected.contains(peer)).copied().collect()
     }
 
     /// Iterates over the connected peers whose path MTU is known.

@@ -17,14 +17,13 @@ use phalanx_advertise::{Advertisements, OwnServer, ServerOffer, ServerState};
 use phalanx_config::{Active, AllDown, BackendSpec, Config, EffectiveServices, OnMembers, ServiceSpec};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{MemberId, Method};
-use phalanx_health::{Health, HealthTable, Report};
 use phalanx_host::own_server::{self, Needs};
 use phalanx_membership::{MemberState, View};
 use phalanx_netlink::Ports;
 use phalanx_services::PeerServers;
 use phalanx_status::named;
+use phalanx_verdicts::{BackendCheck, Checks, Health, HealthTable, Report};
 
-use super::backends::Backends;
 use crate::daemon::policy::server_roles::Roles;
 use crate::daemon::reconcile::OfferedServers;
 
@@ -153,13 +152,13 @@ impl MemberServers {
         &self,
         file: &Config,
         services: &EffectiveServices,
-        backends: &Backends,
+        checks: &Checks,
         yielded: &BTreeSet<IpAddr>,
     ) -> Vec<OwnServer> {
         let describe = |(service, settings): (&ServiceSpec, &OnMembers)| {
             let server = service.server_of(file.member.id)?;
-            let check = backends.own_result(service.key(), service.backend_id(server));
-            let is_wavering = check.as_ref().is_some_and(phalanx_health::BackendCheck::is_wavering);
+            let check = checks.own_result(service.key(), service.backend_id(server));
+            let is_wavering = check.as_ref().is_some_and(BackendCheck::is_wavering);
             let state = check.map_or(ServerState::Unchecked, |check| match check.health() {
                 Health::Healthy => ServerState::Healthy,
                 Health::Unhealthy => ServerState::Unhealthy(check.reason().unwrap_or_default()),

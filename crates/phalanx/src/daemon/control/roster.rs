@@ -1,13 +1,13 @@
 //! The members that this one has seen, including those that have failed or left.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::time::Instant;
 
 use phalanx_flow::MemberId;
-use phalanx_flow::member::Liveness;
 use phalanx_membership::{ClusterView, DownReason, Event};
 use phalanx_status::names;
+use phalanx_verdicts::LostMember;
 
 use crate::daemon::policy::lost_members::{Forgotten, LostMembers};
 use crate::daemon::policy::name_lookup;
@@ -68,23 +68,13 @@ impl Roster {
         self.lost.iter()
     }
 
-    /// Returns the sites that have a lost member, and none in `view`.
-    pub(super) fn lost_sites(&self, view: &ClusterView) -> BTreeSet<String> {
-        let sites = self.lost().filter_map(|(id, ..)| self.sites.get(&id));
-        sites
-            .filter(|site| view.members.iter().all(|member| member.metadata.site != **site))
-            .cloned()
-            .collect()
-    }
-
-    /// Returns the other `"local"` sites whose members are all suspected or lost.
-    pub(super) fn silent_sites(&self, view: &ClusterView) -> BTreeSet<String> {
-        let lost = self.lost().filter_map(|(id, ..)| self.remote_sites.get(&id));
-        let mut sites: BTreeSet<_> = view.remote().map(|member| &member.metadata.site).chain(lost).collect();
-        for member in view.remote().filter(|member| member.liveness == Liveness::Alive) {
-            sites.remove(&member.metadata.site);
-        }
-        sites.into_iter().cloned().collect()
+    /// Returns the members that are confirmed dead, with their sites.
+    pub(super) fn lost_members(&self) -> BTreeMap<MemberId, LostMember> {
+        let describe = |id| LostMember {
+            site: self.sites.get(&id).cloned().unwrap_or_default(),
+            is_remote: self.remote_sites.contains_key(&id),
+        };
+        self.lost().map(|(id, ..)| (id, describe(id))).collect()
     }
 
     /// Formats a member's ID and address for messages.

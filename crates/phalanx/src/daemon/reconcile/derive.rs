@@ -9,9 +9,9 @@ use phalanx_advertise::{Placements, Restriction};
 use phalanx_config::{CacheMode, Config};
 use phalanx_control::overrides::Overrides;
 use phalanx_forwarder::Block;
-use phalanx_health::CheckResults;
 use phalanx_membership::{CatalogSummary, Digest, Metadata, SharedSettings};
 use phalanx_services::{Configured, Effective};
+use phalanx_verdicts::{Services, Verdicts};
 
 use super::{Inputs, Selection, Sources};
 use crate::daemon::policy::gossiped_weight::{WeightInputs, gossiped_weight};
@@ -47,6 +47,8 @@ pub(in crate::daemon) struct Overlay {
     lost: Vec<IpAddr>,
     /// The services to forward, check and advertise, and the member's weight.
     pub(in crate::daemon) effective: Effective,
+    /// The same services, as the verdicts on their backends need them.
+    pub(in crate::daemon) services: Arc<Services>,
     /// The blocked clients, sorted.
     pub(in crate::daemon) blocks: Arc<[Block]>,
     pub(super) drains: Drains,
@@ -62,13 +64,13 @@ pub(in crate::daemon) struct Drains {
 /// Returns what should be in force. A stage of `before` is reused if its inputs are the same, so the cost does not
 /// depend on the number of services unless they have changed.
 ///
-/// New backends need new tables, so only a rebuild passes `checks`, and has them selected again. Without `before`, no
+/// New backends need new tables, so only a rebuild passes `verdicts`, and has them selected again. Without `before`, no
 /// check has a result yet.
 pub(super) fn derive(
     now: Instant,
     inputs: &Inputs,
     before: Option<&Desired>,
-    checks: Option<&dyn CheckResults>,
+    verdicts: Option<&Verdicts>,
 ) -> Desired {
     // The file, the catalog, Kubernetes and the peers' servers give the services, and where their VIPs may be advertised.
     let configuration = match before.map(Desired::configuration) {
@@ -83,14 +85,15 @@ pub(super) fn derive(
     };
 
     // The results of the checks give the usable backends. The advertisements follow these.
-    let selection = match (before, checks) {
+    let selection = match (before, verdicts) {
         (Some(before), None) => Arc::clone(&before.selection),
-        (Some(before), Some(checks)) => Arc::new(before.selection.next(now, &overlay, inputs, checks)),
+        (Some(before), Some(verdicts)) => Arc::new(before.selection.next(now, &overlay, inputs, verdicts)),
         (None, _) => Arc::new(Selection::first(now, &overlay, inputs)),
     };
 
-    let join_wait =
-        selection.awaits_first_results || inputs.offered_servers.awaits_offers || inputs.has_new_servers();
+    let join_wait = selection.backends.awaits_first_results
+        || inputs.offered_servers.awaits_offers
+        || inputs.has_new_servers();
     let metadata = metadata(&overlay, inputs);
     Desired { overlay, selection, join_wait, metadata }
 }
@@ -138,6 +141,7 @@ impl Overlay {
             overrides: Arc::clone(overrides),
             roles: Arc::clone(&inputs.offered_servers.roles),
             lost: lost.to_vec(),
+            services: Arc::new(effective.for_verdicts(configuration.file())),
             effective,
             blocks: overrides.blocks(now).map(|(block, _)| block).collect(),
             drains,

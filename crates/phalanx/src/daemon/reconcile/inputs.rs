@@ -1,14 +1,12 @@
 //! Everything that a member's state follows from.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use phalanx_advertise::Offer;
 use phalanx_control::overrides::Overrides;
-use phalanx_flow::{BackendId, MemberId};
-use phalanx_forwarder::ServiceKey;
+use phalanx_flow::MemberId;
 use phalanx_membership::{CatalogSummary, OfferSummary, View};
 use phalanx_services::PeerServers;
 
@@ -24,14 +22,10 @@ pub(in crate::daemon) struct Inputs {
     pub(in crate::daemon) overrides: Arc<Overrides>,
     /// The addresses of the members that are confirmed dead.
     pub(in crate::daemon) lost: Vec<IpAddr>,
-    /// The sites whose members are all confirmed dead. A change advances `health`.
-    pub(in crate::daemon) lost_sites: BTreeSet<String>,
-    /// The backends that have passed no check since their site fell silent. A change advances `health`.
-    pub(in crate::daemon) unconfirmed_backends: BTreeSet<(ServiceKey, BackendId)>,
     pub(in crate::daemon) view: Arc<View>,
     pub(in crate::daemon) offered_servers: OfferedServers,
-    /// Advances when a backend's health has changed, or the evidence on which its flows are evicted. A rebuild reads the
-    /// results when it begins, so that many changes share one.
+    /// Advances when the verdicts ask for a new selection. A rebuild reads the results of the checks when it begins, so that
+    /// many changes share one.
     pub(in crate::daemon) health: Revision,
     /// Advances when an offer, a check of this member's server or a peer's list of NAT backends may have changed.
     pub(in crate::daemon) observations: Revision,
@@ -105,8 +99,6 @@ impl Inputs {
             sources: Arc::new(sources),
             overrides,
             lost: Vec::new(),
-            lost_sites: BTreeSet::new(),
-            unconfirmed_backends: BTreeSet::new(),
             view: Arc::default(),
             health: Revision::default(),
             observations: Revision::default(),

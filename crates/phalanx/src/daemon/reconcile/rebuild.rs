@@ -11,8 +11,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
-use phalanx_health::CheckResults;
 use phalanx_services::PeerServers;
+use phalanx_verdicts::Verdicts;
 use tokio::sync::oneshot;
 
 use super::{Change, Desired, Inputs, NewSource, Reconciler, Selection, Sources, derive};
@@ -118,7 +118,7 @@ impl Reconciler {
     }
 
     /// Begins the next rebuild, if one is needed and none is running.
-    pub(super) fn begin_rebuild(&mut self, now: Instant, checks: &dyn CheckResults) -> Option<Change> {
+    pub(super) fn begin_rebuild(&mut self, now: Instant, verdicts: &Verdicts) -> Option<Change> {
         if self.rebuilds.running.is_some() {
             return None;
         }
@@ -131,7 +131,7 @@ impl Reconciler {
                 Ok(sources) => (cause, self.with_latest_servers(sources)),
                 Err(error) => {
                     self.rebuilds.conclude(cause, Err(format!("{error:#}")));
-                    return self.poll_change(now, checks);
+                    return self.poll_change(now, verdicts);
                 }
             }
         } else if self.has_untried_servers() {
@@ -142,7 +142,7 @@ impl Reconciler {
             return None;
         };
         let inputs = Inputs { sources, ..self.inputs.clone() };
-        let target = derive(now, &inputs, Some(&self.desired), Some(checks));
+        let target = derive(now, &inputs, Some(&self.desired), Some(verdicts));
         let prepare = Change::Prepare {
             selection: Arc::clone(&target.selection),
             is_reload: !matches!(cause, Cause::Backends),

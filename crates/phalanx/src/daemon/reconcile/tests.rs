@@ -196,7 +196,7 @@ fn standby_server_stays_one_throughout_a_reload() {
     member.turn(now);
     member.state.handle_prepared();
     let mut is_standby = Vec::new();
-    while let Some(change) = member.state.poll_change(now, &member.checks) {
+    while let Some(change) = member.state.poll_change(now, &member.verdicts) {
         match change {
             Change::Install(_) => member.state.finish_rebuild(Ok(())),
             Change::Host(services) => is_standby.push(services[0].server_of(LOCAL).unwrap().spare),
@@ -240,7 +240,7 @@ fn weight_stays_until_the_routers_have_stopped_sending() {
     let weight = member.in_force.metadata.weight;
     drain(now, &mut member, Subject::Site(SITES[0].to_owned()));
     let mut gossiped = Vec::new();
-    while let Some(change) = member.state.poll_change(now, &member.checks) {
+    while let Some(change) = member.state.poll_change(now, &member.verdicts) {
         match change {
             // The drain begins the withdrawal, which the driver reports with the offers.
             Change::Offers(_) => member.state.inputs.own.is_withdrawing = true,

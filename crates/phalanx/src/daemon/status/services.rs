@@ -16,8 +16,8 @@ use phalanx_config::ServiceSpec;
 use phalanx_control::overrides::Subject;
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_forwarder::{BackendKey, ServiceKey};
-use phalanx_health::{BackendCheck, Health};
 use phalanx_status::{ClusterTotals, ServiceDirectory};
+use phalanx_verdicts::{BackendCheck, Health};
 
 /// Flows per service and backend.
 pub(super) type BackendFlows = HashMap<(ServiceKey, BackendId), u64>;

@@ -7,15 +7,16 @@ use phalanx_admin::{ChangeLevel, Event};
 use phalanx_config::ServiceSpec;
 use phalanx_control::overrides::{Cause, Overrides, Subject};
 use phalanx_forwarder::BackendKey;
-use phalanx_health::{Health, HealthChange, HealthTable};
 use phalanx_status::history::event;
 use phalanx_status::host_events::{FEW_BACKENDS, Groups};
 use phalanx_status::{Code, EventKind, History, Problems, Reporter, Severity, condition};
+use phalanx_verdicts::{Dispute, Health, HealthChange, HealthTable, ServiceBackend};
 
 /// Reports the health of backends and services.
 pub(super) struct Report {
     history: History,
     reporter: Reporter,
+    dispute_reporter: Reporter,
     /// The events of hosts with many backends, which wait to be combined.
     waiting: Groups<(IpAddr, Outcome), Event>,
 }
@@ -32,6 +33,7 @@ impl Report {
         Self {
             history: problems.history().clone(),
             reporter: problems.reporter(),
+            dispute_reporter: problems.reporter(),
             waiting: Groups::default(),
         }
     }
@@ -99,6 +101,28 @@ impl Report {
             }
             events.into_iter().for_each(|event| self.history.record(event));
         }
+    }
+
+    /// Reports the backends beside which another server may have taken writes.
+    pub(super) fn disputes(&self, now: Instant, disputes: &[(ServiceBackend, Dispute)], names: &Overrides) {
+        let mut conditions = Vec::new();
+        for &((key, backend), dispute) in disputes {
+            let service = names.service_name(key);
+            let name = names.describe(&Subject::Backend(key, backend));
+            let detail = match dispute {
+                Dispute::OtherSideFailedOver => format!(
+                    "the other side of a partition has failed over from {name}, which worked for this member meanwhile, so two \
+                     servers may have taken writes; it stays drained"
+                ),
+                Dispute::PeerKeptBackend => format!(
+                    "this member has given connections to another server in place of {name}, which worked for another member \
+                     meanwhile, so two servers may have taken writes"
+                ),
+            };
+            let about = (Code::FailoverDisputed, phalanx_status::Subject::backend(service, backend));
+            conditions.push(condition!(about, Severity::Warning, "partition has failed over from a healthy backend", detail, %service, %backend));
+        }
+        self.dispute_reporter.report(now, conditions);
     }
 
     /// Reports the problems of all services, and logs those that have recovered since the health was `before`.

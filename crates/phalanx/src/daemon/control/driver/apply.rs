@@ -2,12 +2,12 @@
 //! in which order, and this module only knows which driver does it.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use phalanx_config::EffectiveServices;
 use phalanx_control::Service;
 use phalanx_forwarder::Draft;
-use phalanx_health::HealthChange;
+use phalanx_verdicts::HealthChange;
 
 use crate::daemon::control::backends::planned;
 use crate::daemon::control::inboxes::Finished;
@@ -29,7 +29,7 @@ impl ControlDriver {
     /// Puts in force what follows from the inputs, and passes on what the core then has to send.
     pub(in crate::daemon::control) fn reconcile(&mut self) {
         self.read_overrides(Instant::now());
-        while let Some(change) = self.state.poll_change(Instant::now(), self.backends.checks()) {
+        while let Some(change) = self.state.poll_change(Instant::now(), &self.backends.verdicts) {
             self.apply(Instant::now(), change);
         }
         self.drain(Instant::now());
@@ -63,7 +63,7 @@ impl ControlDriver {
             Change::Checks { services, is_joining } => self.backends.reload_checks(&services, is_joining),
             Change::Backends(selection, overlay) => self.apply_backends(now, &selection, &overlay),
             Change::Samples => {
-                self.backends.sample(now, &self.state.effective().services, &mut self.core);
+                self.backends.verdicts.share_undecided(now, &mut self.core);
                 self.core
                     .set_site_delay(self.links.site_delay(self.core.view(), &self.state.file().member.site));
             }
@@ -97,11 +97,11 @@ impl ControlDriver {
             }
             Some(planned(selection.overlay.configuration.file(), services))
         } else {
-            self.backends.forget_deferred_changes();
             None
         };
-        let draft = self.core.draft(now, planned.as_deref(), &selection.usable, &selection.by_site);
-        let prepared = Prepared { draft, planned, unreported: self.backends.take_unreported() };
+        let draft =
+            self.core.draft(now, planned.as_deref(), &selection.backends.usable, &selection.backends.by_site);
+        let prepared = Prepared { draft, planned, unreported: std::mem::take(&mut self.backends.unreported) };
         let forwarder = Arc::clone(&self.forwarder);
         let finished = self.finished.clone();
         tokio::task::spawn_blocking(move || {
@@ -114,7 +114,7 @@ impl ControlDriver {
     fn install(&mut self, now: Instant, selection: &Selection) {
         let planned = self.prepared.as_mut().and_then(|prepared| prepared.planned.take());
         let planned = planned.expect("the reconciler installs only a reload that was prepared");
-        let result = self.core.reconfigure(now, &planned, &selection.usable);
+        let result = self.core.reconfigure(now, &planned, &selection.backends.usable);
         if result.is_err() {
             self.prepared = None;
         }
@@ -160,22 +160,10 @@ impl ControlDriver {
 
     fn apply_backends(&mut self, now: Instant, selection: &Selection, overlay: &Overlay) {
         let effective = &overlay.effective;
-        let traffic = || self.forwarder.traffic();
-        self.backends.provisional_drains.handle_health(now, &effective.services, &selection.health, traffic);
-        let all = effective.configured.of_all_sites();
-        let foreign = all.services.iter().filter(|service| all.is_foreign(service));
-        self.backends.provisional_drains.handle_foreign(now, foreign, &effective.services, &selection.health);
-        self.backends.apply(now, selection, effective, self.overrides.current(), &mut self.core);
+        self.with_backends(now, |backends, context, core| backends.apply(context, selection, overlay, core));
         self.prepared = None;
         let outside_kubernetes = &effective.services[..effective.configured.outside_kubernetes().len()];
-        self.servers.bypass_failed_server(outside_kubernetes, &selection.health);
-        self.backends.query_peers(
-            now,
-            &self.links,
-            &self.cluster,
-            self.core.view(),
-            self.overrides.current(),
-        );
+        self.servers.bypass_failed_server(outside_kubernetes, &selection.backends.health);
     }
 
     /// Publishes the state of this member's own servers, and reads its own offer and those of its peers.
@@ -187,17 +175,15 @@ impl ControlDriver {
         advertiser.set_servers(self.servers.own(
             file,
             services,
-            &self.backends,
+            self.backends.verdicts.checks(),
             self.reachability.yielded_vips(),
         ));
         let offers = advertiser.current();
         let reports =
             self.servers.follow(now, file, services, self.core.view(), &offers, &mut inputs.offered_servers);
-        if let Some(reports) = reports
-            && self.backends.set_reports(reports)
-        {
-            inputs.health.advance();
-        }
         self.advertising.read_own_state(now, &offers, &mut inputs.own);
+        if let Some(reports) = reports {
+            self.with_verdicts(now, |verdicts, _| verdicts.handle_reports(SystemTime::now(), reports));
+        }
     }
 }

@@ -13,7 +13,9 @@ impl ControlDriver {
     /// Judges this member by what it observes and what its `peers` report, and puts the verdict in force.
     pub(in crate::daemon::control) fn judge_fitness(&mut self, now: Instant, peers: &Reports) {
         let query = self.observe(|reachability, observer| reachability.judge(now, observer, peers));
-        self.core.set_cut_off(self.reachability.verdict.isolation == Isolation::CutOff);
+        let isolation = self.reachability.verdict.isolation;
+        self.core.set_cut_off(isolation == Isolation::CutOff);
+        self.with_verdicts(now, |verdicts, _| verdicts.handle_isolation(isolation));
         self.state.inputs.own.is_demoted = self.reachability.is_demoted();
         self.advertising.compare_backends(
             self.state.file(),
@@ -48,7 +50,7 @@ impl ControlDriver {
             file: self.state.file(),
             effective: self.state.effective(),
             core: &self.core,
-            backends: &self.backends,
+            verdicts: &self.backends.verdicts,
             next_hops: &self.next_hops,
             links: &self.links,
             advertisements: &self.shared.advertiser.current(),

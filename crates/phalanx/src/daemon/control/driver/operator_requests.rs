@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use phalanx_admin::{Action, Done, LeaveOrder, Refusal};
-use phalanx_control::overrides::{Cause, MAX_RECORDS, OverrideRequest, Subject};
+use phalanx_control::overrides::{MAX_RECORDS, OverrideRequest, Subject};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
 
@@ -40,8 +40,7 @@ impl ControlDriver {
                 {
                     let (now, health) = (Instant::now(), self.backends.health());
                     let drains = ejection::eject(now, service, &failing, health, self.overrides.current());
-                    let is_member_missing = self.roster.lost().next().is_some();
-                    self.drain_automatically(now, Cause::Ejection, drains, is_member_missing);
+                    self.with_verdicts(now, |verdicts, context| verdicts.eject(context, drains));
                 }
             }
             Request::Evict { service, flows, length, needs_picks, queued } => {

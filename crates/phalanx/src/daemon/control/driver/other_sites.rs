@@ -26,10 +26,11 @@ impl ControlDriver {
     }
 
     /// Combines the view of this member's site with the members of the others.
-    pub(in crate::daemon::control) fn update_cluster(&mut self, site: &View) {
+    pub(in crate::daemon::control) fn update_cluster(&mut self, site: &Arc<View>) {
         self.cluster = Arc::new(ClusterView::new(site, &self.remote));
         self.links.set_view(&self.cluster, self.state.file().member.id);
         self.roster.set_view(&self.cluster);
+        self.update_peers(Arc::clone(site));
         self.catalog.set_view(Arc::clone(&self.cluster));
         self.advertising.set_remote(&self.cluster);
     }

@@ -7,8 +7,8 @@ use phalanx_config::ServiceSpec;
 use phalanx_fitness::Outage;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Bypass;
-use phalanx_health::HealthTable;
 use phalanx_status::{Code, Condition, Severity, condition, named};
+use phalanx_verdicts::HealthTable;
 
 /// The problem of a member that reaches no backend of a service, and for which the `better` one has taken over.
 pub(super) fn backends_unreachable(

@@ -3,15 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use phalanx_advertise::{Placements, Restriction};
 use phalanx_config::{CheckKey, EffectiveServices};
 use phalanx_control::Service;
+use phalanx_control::overrides::OverrideExchange;
 use phalanx_flow::{BackendId, RankedBackend};
-use phalanx_forwarder::{Block, ServiceKey};
-use phalanx_health::{CheckResults, Health, HealthTable};
+use phalanx_forwarder::{Block, ServiceKey, Totals};
 use phalanx_membership::{Metadata, SharedSettings};
+use phalanx_verdicts::{Checked, Context, HealthTable, Outcome, Peers, Subscriber, Verdicts};
 
 use crate::daemon::control::backends::planned;
 use crate::daemon::reconcile::{
@@ -28,7 +29,9 @@ const MAX_CHANGES: usize = 100;
 
 pub(super) struct Member {
     pub(super) state: Reconciler,
-    pub(super) checks: Checks,
+    pub(super) verdicts: Verdicts,
+    /// The running checks, each with its backend's address.
+    checks: Vec<(IpAddr, Subscriber)>,
     pub(super) in_force: InForce,
     /// What the offers say. The reconciler learns of it only through [`Change::Offers`].
     pub(super) offered_servers: OfferedServers,
@@ -57,10 +60,6 @@ pub(super) struct InForce {
     pub(super) status: EffectiveServices,
 }
 
-/// The health of the checked backends.
-#[derive(Default)]
-pub(super) struct Checks(BTreeMap<(ServiceKey, BackendId), Health>);
-
 impl Member {
     /// Starts the drivers as the daemon does, and takes the first turn.
     pub(super) fn start(now: Instant, inputs: Inputs) -> Self {
@@ -72,9 +71,16 @@ impl Member {
             shared_settings: state.desired().configuration().shared_settings.clone(),
             ..InForce::default()
         };
-        let checks = Checks::default();
-        let mut member =
-            Self { state, checks, in_force, offered_servers, outcomes: Vec::new(), is_preparing: false };
+        let verdicts = Verdicts::new(state.file().member.id, state.file().member.address);
+        let mut member = Self {
+            state,
+            verdicts,
+            checks: Vec::new(),
+            in_force,
+            offered_servers,
+            outcomes: Vec::new(),
+            is_preparing: false,
+        };
         member.reload_checks(&services, true);
         member.turn(now);
         member
@@ -83,8 +89,9 @@ impl Member {
     /// Applies all changes, and returns their names.
     pub(super) fn turn(&mut self, now: Instant) -> Vec<&'static str> {
         let mut names = Vec::new();
-        while let Some(change) = self.state.poll_change(now, &self.checks) {
-            names.push(self.apply(change));
+        self.verdicts.handle_peers(Peers { view: Arc::clone(&self.state.inputs.view), ..Peers::default() });
+        while let Some(change) = self.state.poll_change(now, &self.verdicts) {
+            names.push(self.apply(now, change));
             assert!(names.len() < MAX_CHANGES, "{names:?}");
         }
         names
@@ -98,14 +105,30 @@ impl Member {
         self.turn(now)
     }
 
-    /// Gives each check whose address `is_due` accepts its result.
-    pub(super) fn run_checks(&mut self, failing: &BTreeSet<IpAddr>, is_due: impl Fn(IpAddr) -> bool) {
-        for ((_, backend), health) in
-            self.checks.0.iter_mut().filter(|((_, backend), _)| is_due(backend.ip()))
-        {
-            let result = if failing.contains(&backend.ip()) { Health::Unhealthy } else { Health::Healthy };
-            if std::mem::replace(health, result) != result {
-                self.state.inputs.health.advance();
+    /// Repeats each check whose address `is_due` accepts, until it has decided.
+    pub(super) fn run_checks(
+        &mut self,
+        now: Instant,
+        failing: &BTreeSet<IpAddr>,
+        is_due: impl Fn(IpAddr) -> bool,
+    ) {
+        for (address, subscriber) in self.checks.iter().filter(|(address, _)| is_due(*address)) {
+            let outcome = if failing.contains(address) { Outcome::Rejected } else { Outcome::Passed };
+            let checked = Checked {
+                began: now,
+                ended: now,
+                wall_clock: SystemTime::UNIX_EPOCH,
+                outcome,
+                reason: String::new(),
+                symptom: None,
+            };
+            loop {
+                if subscriber.record(&checked).is_some() {
+                    self.state.inputs.health.advance();
+                }
+                if !subscriber.is_undecided() {
+                    break;
+                }
             }
         }
     }
@@ -113,7 +136,7 @@ impl Member {
     /// Runs until every check has its result, and no rebuild is left. Time stands still, so no tick repeats a change.
     pub(super) fn settle(&mut self, now: Instant, failing: &BTreeSet<IpAddr>) {
         for _ in 0..MAX_CHANGES {
-            self.run_checks(failing, |_| true);
+            self.run_checks(now, failing, |_| true);
             if self.finish_preparing(now).is_empty() {
                 return;
             }
@@ -121,7 +144,7 @@ impl Member {
         panic!("the rebuilds do not end");
     }
 
-    fn apply(&mut self, change: Change) -> &'static str {
+    fn apply(&mut self, now: Instant, change: Change) -> &'static str {
         let in_force = &mut self.in_force;
         match change {
             Change::Install(selection) => {
@@ -147,10 +170,13 @@ impl Member {
             }
             Change::Backends(selection, overlay) => {
                 // The lists are matched with the services by their position.
-                assert_eq!(selection.usable.len(), in_force.planned.len());
-                assert_eq!(selection.usable.len(), overlay.effective.services.len());
-                in_force.usable.clone_from(&selection.usable);
-                in_force.by_site.clone_from(&selection.by_site);
+                assert_eq!(selection.backends.usable.len(), in_force.planned.len());
+                assert_eq!(selection.backends.usable.len(), overlay.effective.services.len());
+                in_force.usable.clone_from(&selection.backends.usable);
+                in_force.by_site.clone_from(&selection.backends.by_site);
+                let overrides = &mut OverrideExchange::default();
+                let mut context = Context { now, wall_ms: 0, overrides, traffic: &Totals::default };
+                self.verdicts.handle_in_force(&mut context, &overlay.services, &selection.backends);
                 "backends"
             }
             Change::Blocks(blocks) => {
@@ -186,9 +212,12 @@ impl Member {
                 "placements"
             }
             Change::Advertisements(selection) => {
-                assert_eq!(selection.usable, in_force.usable, "a VIP is advertised ahead of its tables");
+                assert_eq!(
+                    selection.backends.usable, in_force.usable,
+                    "a VIP is advertised ahead of its tables"
+                );
                 in_force.advertised =
-                    (selection.overlay.effective.services.clone(), Arc::clone(&selection.health));
+                    (selection.overlay.effective.services.clone(), Arc::clone(&selection.backends.health));
                 "advertisements"
             }
             Change::Reloaded(outcome) => {
@@ -211,8 +240,10 @@ impl Member {
     }
 
     fn reload_checks(&mut self, services: &EffectiveServices, is_joining: bool) {
-        let results = self.checks.health_after_reload(services, is_joining).into_iter();
-        self.checks.0 = results.map(|(service, backend, health)| ((service, backend), health)).collect();
+        self.checks.clear();
+        for (key, subscribers) in self.verdicts.reload_checks(services, is_joining).checks {
+            self.checks.extend(subscribers.into_iter().map(|subscriber| (key.backend.ip(), subscriber)));
+        }
         self.in_force.checks = check_keys(services).collect();
     }
 }
@@ -243,26 +274,6 @@ impl InForce {
             advertised,
             status
         );
-    }
-}
-
-impl CheckResults for Checks {
-    fn health(&self) -> Vec<(ServiceKey, BackendId, Health)> {
-        self.0.iter().map(|(&(service, backend), health)| (service, backend, *health)).collect()
-    }
-
-    fn health_after_reload(
-        &self,
-        services: &EffectiveServices,
-        is_joining: bool,
-    ) -> Vec<(ServiceKey, BackendId, Health)> {
-        let new = if is_joining { Health::Starting } else { Health::Unknown { in_use: false } };
-        check_keys(services).map(|(id, _)| (id.0, id.1, self.0.get(&id).copied().unwrap_or(new))).collect()
-    }
-
-    fn confirms(&self, service: ServiceKey, backend: BackendId, health: Health) -> bool {
-        // A backend that only the new configuration has cannot have changed.
-        self.0.get(&(service, backend)).is_none_or(|own| *own == health)
     }
 }
 

@@ -124,7 +124,7 @@ impl World {
                 if !self.failing.remove(&address) {
                     self.failing.insert(address);
                 }
-                self.member.run_checks(&self.failing, |checked| checked == address);
+                self.member.run_checks(self.now, &self.failing, |checked| checked == address);
             }
             8 => inputs.lost = (0..BACKENDS).filter(|_| rng.random_bool(0.3)).map(backend_address).collect(),
             9 => {

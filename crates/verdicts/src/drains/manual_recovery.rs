@@ -5,13 +5,13 @@ use std::time::Instant;
 
 use phalanx_config::{OnRecovery, ServiceSpec};
 use phalanx_control::overrides::{Cause, OverrideRequest, OverrideValue, Overrides, Subject};
-use phalanx_control::reset_agreement::ServiceBackend;
 use phalanx_forwarder::BackendKey;
-use phalanx_health::{BackendCheck, Health, HealthTable};
+
+use crate::{BackendCheck, Health, HealthTable, ServiceBackend};
 
 /// The backends that this member would drain, until the members agree.
 #[derive(Default)]
-pub struct ManualRecovery {
+pub(crate) struct ManualRecovery {
     /// They have failed while in use. A standby that never passed its check is not among them, so that it can still be
     /// promoted.
     failed: BTreeSet<ServiceBackend>,
@@ -20,15 +20,15 @@ pub struct ManualRecovery {
 }
 
 /// What the checks of one backend have shown.
-pub struct CheckHistory {
+pub(crate) struct CheckHistory {
     /// The backend.
-    pub backend: ServiceBackend,
+    pub(crate) backend: ServiceBackend,
     /// The number of its failed checks.
-    pub failures: u64,
+    pub(crate) failures: u64,
     /// The end of the first failed check since one passed.
-    pub failing_since: Option<Instant>,
+    pub(crate) failing_since: Option<Instant>,
     /// When a check last passed.
-    pub last_success_at: Option<Instant>,
+    pub(crate) last_success_at: Option<Instant>,
 }
 
 impl From<&BackendCheck> for CheckHistory {
@@ -44,17 +44,17 @@ impl From<&BackendCheck> for CheckHistory {
 
 impl ManualRecovery {
     /// The backends on which the members must agree.
-    pub const fn failed(&self) -> &BTreeSet<ServiceBackend> {
+    pub(crate) const fn failed(&self) -> &BTreeSet<ServiceBackend> {
         &self.failed
     }
 
     /// Counts a backend as having been in use, because a spare has taken its place. [`Self::update`] must follow.
-    pub fn handle_replaced(&mut self, backend: ServiceBackend) {
+    pub(crate) fn handle_replaced(&mut self, backend: ServiceBackend) {
         self.failed.insert(backend);
     }
 
     /// Takes this member's own results, which follow `before`.
-    pub fn update(
+    pub(crate) fn update(
         &mut self,
         now: Instant,
         services: &[ServiceSpec],
@@ -86,7 +86,7 @@ impl ManualRecovery {
     ///
     /// While a member is missing, this one may be the one that is cut off, and its drains would spread when it returns. It
     /// then drains only a backend that still fails after another one of its service has passed a check.
-    pub fn poll_drains(
+    pub(crate) fn poll_drains(
         &mut self,
         is_agreed: impl Fn(&ServiceBackend) -> bool,
         is_member_missing: bool,

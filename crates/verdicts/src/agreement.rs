@@ -9,10 +9,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use phalanx_control::peer_replies::{NoReply, Replies};
 use phalanx_forwarder::{BackendKey, ServiceKey};
 use serde::{Deserialize, Serialize};
-
-use crate::peer_replies::{NoReply, Replies};
 
 /// For this long after a backend fails, queries are frequent and a peer that does not reply blocks the agreement. The
 /// peers' checks usually fail within this time, and a peer that is only busy replies.
@@ -41,7 +40,7 @@ pub enum Vote {
 /// When a member that has lost all its peers decides about a backend by itself. Its checks may have failed because it is
 /// cut off, and packets can reach it again before its peers do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LoneDecision {
+pub(crate) enum LoneDecision {
     /// It does not wait.
     AtOnce,
     /// It waits as for a peer that does not reply.
@@ -52,7 +51,7 @@ pub enum LoneDecision {
 
 /// The peers' agreement on each backend that this member would reset.
 #[derive(Debug, Default)]
-pub struct ResetAgreement {
+pub(crate) struct ResetAgreement {
     backends: BTreeMap<ServiceBackend, Entry>,
     /// The backends of the query that awaits its replies.
     pending: Option<Vec<ServiceBackend>>,
@@ -67,12 +66,12 @@ struct Entry {
 
 impl ResetAgreement {
     /// Returns true if the backend's connections may be reset.
-    pub fn is_agreed(&self, backend: &ServiceBackend) -> bool {
+    pub(crate) fn is_agreed(&self, backend: &ServiceBackend) -> bool {
         self.backends.get(backend).is_some_and(|entry| entry.is_agreed)
     }
 
     /// Sets the backends whose connections this member would reset, by its own checks.
-    pub fn handle_unhealthy(&mut self, now: Instant, unhealthy: BTreeSet<ServiceBackend>) {
+    pub(crate) fn handle_unhealthy(&mut self, now: Instant, unhealthy: BTreeSet<ServiceBackend>) {
         self.backends.retain(|backend, _| unhealthy.contains(backend));
         for backend in unhealthy {
             self.backends.entry(backend).or_insert(Entry { since: now, is_agreed: false });
@@ -81,7 +80,7 @@ impl ResetAgreement {
 
     /// Suspends all agreements until the next query, because a peer has connected that had no part in them. After a
     /// partition it brings connections to backends that only this side found unhealthy. Returns true if there were any.
-    pub fn handle_new_voter(&mut self, now: Instant) -> bool {
+    pub(crate) fn handle_new_voter(&mut self, now: Instant) -> bool {
         let was_agreed = self.backends.values().any(|entry| entry.is_agreed);
         for entry in self.backends.values_mut() {
             *entry = Entry { since: now, is_agreed: false };
@@ -90,7 +89,7 @@ impl ResetAgreement {
     }
 
     /// Returns the backends to ask all live peers about, if a query is due. [`Self::handle_replies`] must follow.
-    pub fn poll_query(&mut self, now: Instant) -> Option<Vec<ServiceBackend>> {
+    pub(crate) fn poll_query(&mut self, now: Instant) -> Option<Vec<ServiceBackend>> {
         let is_urgent = |entry: &Entry| !entry.is_agreed && now < entry.since + PATIENCE;
         let interval = if self.backends.values().any(is_urgent) { FAST_INTERVAL } else { SLOW_INTERVAL };
         if self.backends.is_empty()
@@ -106,7 +105,11 @@ impl ResetAgreement {
 
     /// Handles the replies of all queried peers, which have one vote for each backend of the query. Returns the backends
     /// whose agreement began or ended.
-    pub fn handle_replies(&mut self, now: Instant, replies: &Replies<Vec<Vote>>) -> Vec<ServiceBackend> {
+    pub(crate) fn handle_replies(
+        &mut self,
+        now: Instant,
+        replies: &Replies<Vec<Vote>>,
+    ) -> Vec<ServiceBackend> {
         self.end_query(|index, _, entry| {
             replies.iter().all(|(_, reply)| match reply {
                 Ok(votes) => matches!(votes.get(index), Some(Vote::Unhealthy | Vote::Abstain)),
@@ -117,7 +120,7 @@ impl ResetAgreement {
     }
 
     /// Replaces [`Self::handle_replies`] if this member has peers, but all are suspected or down.
-    pub fn handle_lost_voters(
+    pub(crate) fn handle_lost_voters(
         &mut self,
         now: Instant,
         decision: impl Fn(&ServiceBackend) -> LoneDecision,
@@ -189,7 +192,7 @@ mod tests {
 
     #[test]
     fn every_peer_that_can_be_asked_must_agree() {
-        let now = crate::test_epoch();
+        let now = crate::tests::epoch();
         assert!(!failed(now).is_agreed(&backend(1)), "no peer was asked yet");
         assert!(ask(&mut failed(now), now, &[]), "a member that is alone decides alone");
         for (reply, at_first, later) in [
@@ -208,7 +211,7 @@ mod tests {
 
     #[test]
     fn agreement_is_per_backend_and_can_end() {
-        let now = crate::test_epoch();
+        let now = crate::tests::epoch();
         let mut agreement = failed(now);
         agreement.handle_unhealthy(now, [backend(1), backend(2)].into());
         assert!(ask(&mut agreement, now, &[Ok(vec![Vote::Unhealthy, Vote::NotUnhealthy])]));
@@ -221,7 +224,7 @@ mod tests {
 
     #[test]
     fn agreement_of_one_side_does_not_outlast_a_partition() {
-        let now = crate::test_epoch();
+        let now = crate::tests::epoch();
         let mut agreement = failed(now);
         assert!(ask(&mut agreement, now, &[]));
         let healed = now + PATIENCE;
@@ -236,7 +239,7 @@ mod tests {
         for (decisions, expected) in
             [("!!", "xx"), ("wwwww", "...xx"), ("-----www", ".......x"), ("wwww-www", "...x...x")]
         {
-            let start = crate::test_epoch();
+            let start = crate::tests::epoch();
             let mut agreement = failed(start);
             let step = |(second, decision)| {
                 let now = start + SLOW_INTERVAL * second;
@@ -254,7 +257,7 @@ mod tests {
 
     #[test]
     fn replies_about_an_earlier_failure_are_ignored() {
-        let now = crate::test_epoch();
+        let now = crate::tests::epoch();
         let mut agreement = failed(now);
         agreement.poll_query(now);
         let later = now + SLOW_INTERVAL;

@@ -1,51 +1,50 @@
 //! Finds the backends whose flows are evicted, and those that stay drained after a failure. The other members are asked
 //! before TCP connections are reset or a backend is drained: see [`ResetAgreement`].
 
+pub(crate) mod eviction;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use phalanx_advertise::Advertisements;
 use phalanx_config::{Protocol, ServiceSpec};
 use phalanx_control::FailedBackends;
 use phalanx_control::overrides::{OverrideRequest, Overrides};
 use phalanx_control::peer_replies::Replies;
-use phalanx_control::reset_agreement::{LoneDecision, ResetAgreement, ServiceBackend, Vote};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::{BackendKey, ServiceKey};
-use phalanx_health::{BackendCheck, HealthTable};
-use phalanx_host::{NextHopDriver, Obstacle};
-use phalanx_membership::View;
 
-use crate::daemon::policy::eviction::{Evidence, Ground, dead_machines, overdue};
-use crate::daemon::policy::manual_recovery::ManualRecovery;
+use self::eviction::{Evidence, Ground, overdue};
+use crate::agreement::{LoneDecision, ResetAgreement, ServiceBackend, Vote};
+use crate::drains::manual_recovery::ManualRecovery;
+use crate::{BackendCheck, HealthTable};
 
 /// The members' agreement on the backends that this member finds unhealthy.
 #[derive(Default)]
-pub(super) struct Resets {
+pub(crate) struct Resets {
     /// The agreement on resets, among the members that share this one's rows.
     agreement: ResetAgreement,
     /// The agreement on drains, among the members of all sites, because a drain applies to them all.
-    pub(super) drain_agreement: ResetAgreement,
+    pub(crate) drain_agreement: ResetAgreement,
     /// The backends whose connections this member would reset.
     to_reset: BTreeMap<ServiceBackend, Ground>,
     /// The failed members whose machines are dead.
-    pub(super) dead_machines: BTreeSet<MemberId>,
-    pub(super) manual_recovery: ManualRecovery,
+    pub(crate) dead_machines: BTreeSet<MemberId>,
+    pub(crate) manual_recovery: ManualRecovery,
 }
 
 impl Resets {
     /// Returns the backends to ask all live peers about, if a query is due.
-    pub(super) fn poll_query(&mut self, now: Instant) -> Option<Vec<ServiceBackend>> {
+    pub(crate) fn poll_query(&mut self, now: Instant) -> Option<Vec<ServiceBackend>> {
         self.agreement.poll_query(now)
     }
 
     /// See [`ResetAgreement::handle_new_voter`].
-    pub(super) fn handle_new_voter(&mut self, now: Instant) -> bool {
+    pub(crate) fn handle_new_voter(&mut self, now: Instant) -> bool {
         self.agreement.handle_new_voter(now)
     }
 
     /// Handles the replies to a query. Returns true if an agreement began or ended.
-    pub(super) fn handle_votes(
+    pub(crate) fn handle_votes(
         &mut self,
         now: Instant,
         replies: &Replies<Vec<Vote>>,
@@ -57,7 +56,7 @@ impl Resets {
     }
 
     /// See [`ResetAgreement::handle_lost_voters`]. Returns true if an agreement began or ended.
-    pub(super) fn handle_lost_voters(
+    pub(crate) fn handle_lost_voters(
         &mut self,
         now: Instant,
         services: &[ServiceSpec],
@@ -72,22 +71,6 @@ impl Resets {
         let changed = self.agreement.handle_lost_voters(now, decision);
         self.log_changes(&changed, names, true);
         !changed.is_empty()
-    }
-
-    /// Finds the failed members whose machines are dead, so that their servers' flows are evicted. Returns true after a change.
-    pub(super) fn find_dead_machines(
-        &mut self,
-        local: MemberId,
-        view: &View,
-        services: &[ServiceSpec],
-        next_hops: &NextHopDriver,
-        advertisements: &Advertisements,
-    ) -> bool {
-        let silent =
-            next_hops.unreachable().into_iter().filter(|one| matches!(one.why, Obstacle::NoReply(_)));
-        let silent = silent.map(|one| one.address).collect();
-        let dead = dead_machines(local, view, services, &silent, |vip| advertisements.hears_router(vip));
-        std::mem::replace(&mut self.dead_machines, dead) != self.dead_machines
     }
 
     fn log_changes(&self, changed: &[ServiceBackend], names: &Overrides, is_alone: bool) {
@@ -111,7 +94,7 @@ impl Resets {
     }
 
     /// Returns the drains of the failed backends on which the members agree.
-    pub(super) fn poll_drains(
+    pub(crate) fn poll_drains(
         &mut self,
         is_member_missing: bool,
         checks: impl FnOnce() -> Vec<BackendCheck>,
@@ -124,7 +107,7 @@ impl Resets {
     /// Takes this member's own results, which follow `before`, and returns each service's failed backends. Flows are evicted
     /// from those whose drain deadline has passed, and from the evictable ones. TCP connections are reset only if the other
     /// members agree.
-    pub(super) fn update(
+    pub(crate) fn update(
         &mut self,
         now: Instant,
         services: &[ServiceSpec],

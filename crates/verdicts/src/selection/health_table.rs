@@ -6,7 +6,7 @@ use phalanx_flow::BackendId;
 use phalanx_forwarder::ServiceKey;
 
 use super::usable_backends::{Candidate, Fallback, Usable, usable_backends};
-use super::{CheckResults, Health};
+use crate::{Checks, Health};
 
 /// The health of every checked backend, and the services that fail open, refuse or use spares. In the default table nothing
 /// is checked.
@@ -56,7 +56,7 @@ impl HealthTable {
 
     /// Adds which backends are wavering, for [`Usable::may_evict`]. `checks` must have the latest results.
     #[must_use]
-    pub fn with_wavering(mut self, checks: &dyn CheckResults) -> Self {
+    pub(crate) fn with_wavering(mut self, checks: &Checks) -> Self {
         for (service, backends) in &self.backends {
             if backends.values().any(|health| *health == Health::Unhealthy) {
                 let wavering =
@@ -68,7 +68,7 @@ impl HealthTable {
     }
 
     /// Returns true if a backend has stopped wavering without a change of its health, so that this table is outdated.
-    pub fn has_settled(&self, checks: &dyn CheckResults) -> bool {
+    pub(crate) fn has_settled(&self, checks: &Checks) -> bool {
         self.wavering.iter().any(|&(service, backend)| {
             self.get(service, backend).is_some_and(|health| checks.confirms(service, backend, health))
         })

@@ -6,11 +6,11 @@ use phalanx_config::{BackendSpec, ServiceSpec, Spares};
 use phalanx_control::overrides::{Override, OverrideValue, Version};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::{Route, Totals};
-use phalanx_health::{Health, HealthTable};
 
 use super::contacts::{Gap, Silence};
 use super::{is_failure, route};
-use crate::manual_recovery::CheckHistory;
+use crate::drains::manual_recovery::CheckHistory;
+use crate::{Health, HealthTable};
 
 /// A member has noticed the silence of a site within this time, which is above the idle timeout of its connections.
 const NOTICE_TIME: Duration = Duration::from_secs(10);

@@ -6,17 +6,18 @@ use std::time::Instant;
 
 use phalanx_config::{BackendSpec, OnFailure, Protocol, ServiceSpec};
 use phalanx_control::overrides::{Overrides, Subject};
-use phalanx_control::reset_agreement::{LoneDecision, ServiceBackend, Vote};
 use phalanx_fitness::Isolation;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{BackendId, MemberId, Method};
 use phalanx_forwarder::BackendKey;
-use phalanx_health::HealthTable;
 use phalanx_membership::View;
+
+use crate::HealthTable;
+use crate::agreement::{LoneDecision, ServiceBackend, Vote};
 
 /// Why a member would evict a backend's flows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ground {
+pub(crate) enum Ground {
     /// The backend has failed, and its service's settings say that this ends its flows.
     Failure,
     /// The server's machine seems dead, and no setting asks for resets. It may only be suspended, so its idle connections
@@ -28,20 +29,20 @@ pub enum Ground {
 
 /// What a member knows about the backends.
 #[derive(Clone, Copy)]
-pub struct Evidence<'a> {
+pub(crate) struct Evidence<'a> {
     /// The time of the decision.
-    pub now: Instant,
+    pub(crate) now: Instant,
     /// This member's results of the checks.
-    pub health: &'a HealthTable,
+    pub(crate) health: &'a HealthTable,
     /// The overrides in force.
-    pub overrides: &'a Overrides,
+    pub(crate) overrides: &'a Overrides,
     /// See [`dead_machines`].
-    pub dead_machines: &'a BTreeSet<MemberId>,
+    pub(crate) dead_machines: &'a BTreeSet<MemberId>,
 }
 
 impl Evidence<'_> {
     /// Returns the backends whose flows this member would evict.
-    pub fn evictable(&self, service: &ServiceSpec) -> Vec<(BackendId, Ground)> {
+    pub(crate) fn evictable(&self, service: &ServiceSpec) -> Vec<(BackendId, Ground)> {
         // Selecting the usable backends is costly, and most services have no failed one.
         let usable = std::cell::LazyCell::new(|| self.health.usable(service));
         let has_other_server = || service.backends.iter().any(|other| !self.is_unhealthy(service, other));
@@ -69,7 +70,7 @@ impl Evidence<'_> {
     }
 
     /// Builds the reply to a peer that would reset the connections of `asked`, or drain them.
-    pub fn votes(&self, asked: &[ServiceBackend], services: &[ServiceSpec]) -> Vec<Vote> {
+    pub(crate) fn votes(&self, asked: &[ServiceBackend], services: &[ServiceSpec]) -> Vec<Vote> {
         let services: HashMap<_, _> = services.iter().map(|service| (service.key(), service)).collect();
         let vote = |(key, address): &ServiceBackend| {
             let service = services.get(key)?;
@@ -110,7 +111,7 @@ impl Evidence<'_> {
 /// `silent` has the backends whose latest check got no reply, and `unreachable` the addresses without a working next hop.
 /// A survivor may have lost only its path to these backends. The checks notice that sooner, but a script's exit status does
 /// not show whether the backend has replied.
-pub fn lone_decision(
+pub(crate) fn lone_decision(
     service: &ServiceSpec,
     isolation: Isolation,
     silent: &BTreeSet<ServiceBackend>,
@@ -135,7 +136,7 @@ pub fn lone_decision(
 ///
 /// A dead daemon's kernel still answers ARP or NDP, so its address is not among `silent`. Silence counts only while a
 /// VIP's router or a third member answers, because this member may be the one that is cut off.
-pub fn dead_machines(
+pub(crate) fn dead_machines(
     local: MemberId,
     view: &View,
     services: &[ServiceSpec],
@@ -155,7 +156,7 @@ pub fn dead_machines(
 
 /// Returns the service's backends whose drain deadline has passed, with each method that they may have. A connection keeps
 /// its method when the service gets another one.
-pub fn overdue(now: Instant, service: &ServiceSpec, overrides: &Overrides) -> Vec<BackendId> {
+pub(crate) fn overdue(now: Instant, service: &ServiceSpec, overrides: &Overrides) -> Vec<BackendId> {
     let ids = |BackendKey { address, port }| {
         let methods: &[Method] = if port.is_some() {
             &[Method::Nat, Method::Snat]

@@ -1,15 +1,15 @@
 //! Prefers the backends at the site where a flow enters.
 
-use phalanx_config::{AllDown, BackendSpec, Config, OwnerSite, ServiceSpec};
+use phalanx_config::{AllDown, BackendSpec, OwnerSite, ServiceSpec};
 use phalanx_flow::RankedBackend;
 
 use crate::{Health, HealthTable};
 
 impl HealthTable {
     /// Returns the backends for new flows that enter at `site`.
-    pub fn usable_at(&self, config: &Config, service: &ServiceSpec, site: &str) -> Vec<RankedBackend> {
+    pub fn usable_at(&self, owner_site: OwnerSite, service: &ServiceSpec, site: &str) -> Vec<RankedBackend> {
         let mut usable = self.usable(service);
-        if prefers_site(config, service) && !usable.fallback.fail_open {
+        if prefers_site(owner_site, service) && !usable.fallback.fail_open {
             match self.first_weights(service, site) {
                 Some(weights) => usable.weights = weights,
                 None => prefer_local(site, service, usable.fallback.spares, &mut usable.weights),
@@ -58,9 +58,8 @@ impl HealthTable {
 }
 
 /// Returns true if the service's new flows prefer backends at their entry site.
-pub fn prefers_site(config: &Config, service: &ServiceSpec) -> bool {
-    config.cluster.owner_site != OwnerSite::Any
-        && service.backends.iter().any(|backend| !backend.site.is_empty())
+pub fn prefers_site(owner_site: OwnerSite, service: &ServiceSpec) -> bool {
+    owner_site != OwnerSite::Any && service.backends.iter().any(|backend| !backend.site.is_empty())
 }
 
 /// Zeroes the weights of remote backends, if at least `local_percent` of the weight at `site` is usable. Only the
@@ -82,6 +81,7 @@ fn prefer_local(site: &str, service: &ServiceSpec, spares: bool, weights: &mut [
 
 #[cfg(test)]
 mod tests {
+    use phalanx_config::Config;
     use phalanx_flow::BackendId;
     use phalanx_testkit::config::FakeHost;
 
@@ -128,7 +128,7 @@ mod tests {
         let table = results.iter().fold(HealthTable::default(), |table, health| {
             table.next(&config.services, ids.clone().map(|id| (service.key(), id, health(last(&id)))))
         });
-        let usable = table.usable_at(&config, service, site);
+        let usable = table.usable_at(config.cluster.owner_site, service, site);
         usable.iter().map(|backend| (last(&backend.id), backend.weight)).collect()
     }
 

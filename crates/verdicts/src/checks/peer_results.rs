@@ -3,14 +3,14 @@
 
 use std::collections::BTreeSet;
 
-use phalanx_control::reset_agreement::ServiceBackend;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::BackendKey;
-use phalanx_health::{Health, HealthTable};
+
+use crate::{Health, HealthTable, ServiceBackend};
 
 /// Asks one peer after the other, for as long as a backend has no result.
 #[derive(Default)]
-pub(super) struct PeerResults {
+pub(crate) struct PeerResults {
     starting: usize,
     is_asking: bool,
     /// The peers that were asked about the backends that have no result.
@@ -19,7 +19,7 @@ pub(super) struct PeerResults {
 
 impl PeerResults {
     /// Takes the health that is in force.
-    pub(super) fn set_health(&mut self, health: &HealthTable) {
+    pub(crate) fn set_health(&mut self, health: &HealthTable) {
         let starting = health.iter().filter(|(.., health)| *health == Health::Starting).count();
         if std::mem::replace(&mut self.starting, starting) < starting {
             // A joining member has received the catalog.
@@ -28,7 +28,7 @@ impl PeerResults {
     }
 
     /// Returns the peer to ask now. [`Self::handle_reply`] must follow.
-    pub(super) fn poll_peer(&mut self, connected: &[MemberId]) -> Option<MemberId> {
+    pub(crate) fn poll_peer(&mut self, connected: &[MemberId]) -> Option<MemberId> {
         if self.starting == 0 || self.is_asking {
             return None;
         }
@@ -37,13 +37,13 @@ impl PeerResults {
         peer
     }
 
-    pub(super) const fn handle_reply(&mut self) {
+    pub(crate) const fn handle_reply(&mut self) {
         self.is_asking = false;
     }
 }
 
 /// Builds the reply to a starting peer.
-pub(super) fn of(health: &HealthTable) -> Vec<(ServiceBackend, bool)> {
+pub(crate) fn of(health: &HealthTable) -> Vec<(ServiceBackend, bool)> {
     let known = health.iter().filter(|(.., health)| *health != Health::Starting);
     known
         .map(|(service, backend, health)| ((service, BackendKey::of(&backend)), health.is_usable()))

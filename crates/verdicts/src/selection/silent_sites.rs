@@ -9,11 +9,11 @@ use phalanx_forwarder::ServiceKey;
 
 /// The sites whose members are all suspected or lost, each with the time at which this member noticed that.
 #[derive(Debug, Default)]
-pub struct SilentSites(BTreeMap<String, Instant>);
+pub(crate) struct SilentSites(BTreeMap<String, Instant>);
 
 impl SilentSites {
     /// Replaces the silent sites.
-    pub fn update(&mut self, now: Instant, sites: BTreeSet<String>) {
+    pub(crate) fn update(&mut self, now: Instant, sites: BTreeSet<String>) {
         self.0.retain(|site, _| sites.contains(site));
         for site in sites {
             self.0.entry(site).or_insert(now);
@@ -25,7 +25,7 @@ impl SilentSites {
     ///
     /// A site's silence may be a false alarm. It therefore does not apply to UDP or affinity, where a change of the
     /// backends can move existing clients, or to a backend that has no check to disprove it.
-    pub fn unconfirmed_backends(
+    pub(crate) fn unconfirmed_backends(
         &self,
         services: &[ServiceSpec],
         last_success: impl Fn(ServiceKey, BackendId) -> Option<Instant>,
@@ -49,7 +49,7 @@ impl SilentSites {
 
 /// Removes the backends of `lost_sites` from those that a service fails open to, if others remain. The member's own site
 /// is not preferred, because its backends may be the ones that have stopped.
-pub fn leave_out_lost_sites(
+pub(crate) fn leave_out_lost_sites(
     usable: &mut Vec<RankedBackend>,
     service: &ServiceSpec,
     lost_sites: &BTreeSet<String>,
@@ -60,7 +60,7 @@ pub fn leave_out_lost_sites(
 }
 
 /// Removes the backends that may be beyond a cut, if others remain.
-pub fn leave_out(usable: &mut Vec<RankedBackend>, may_be_cut_off: impl Fn(BackendId) -> bool) {
+pub(crate) fn leave_out(usable: &mut Vec<RankedBackend>, may_be_cut_off: impl Fn(BackendId) -> bool) {
     if usable.iter().any(|backend| !may_be_cut_off(backend.id)) {
         usable.retain(|backend| !may_be_cut_off(backend.id));
     }

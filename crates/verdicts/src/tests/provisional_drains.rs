@@ -1,11 +1,12 @@
 use std::collections::BTreeMap;
 
 use phalanx_config::Spares;
-use phalanx_control::reset_agreement::Vote;
 use phalanx_forwarder::{Totals, Traffic};
 
-use super::super::provisional_drains::{ProvisionalDrains, route};
 use super::*;
+use crate::Vote;
+use crate::drains::manual_recovery::CheckHistory;
+use crate::drains::provisional::{ProvisionalDrains, route};
 
 const PEER: MemberId = MemberId(2);
 const PROVISIONAL: &str = Cause::Failure.provisional_author();
@@ -17,7 +18,7 @@ fn subject(cluster: &Cluster, index: usize) -> Subject {
 
 /// Returns the cluster's overrides, with one of the peer for a backend.
 fn with_override(cluster: &Cluster, index: usize, value: OverrideValue, author: &str) -> Overrides {
-    let mut overrides = Overrides::clone(cluster.exchange.overrides());
+    let mut overrides = Overrides::clone(cluster.overrides());
     let request = OverrideRequest {
         subject: subject(cluster, index),
         value,
@@ -43,12 +44,12 @@ fn no_result(service: phalanx_forwarder::ServiceKey, id: phalanx_flow::BackendId
 /// not (`?`). A `_` is a pause of this member.
 fn after(health: &str, contact: &str) -> (ProvisionalDrains, Instant) {
     let mut drains = ProvisionalDrains::default();
-    let mut now = Instant::now();
+    let mut now = epoch();
     for (health, contact) in health.chars().zip(contact.chars()) {
         now += SECOND * 4;
         if health != '_' {
-            let cluster = Cluster::new(&format!("{health}."), ".");
-            drains.handle_health(now, &cluster.effective.services, &cluster.health, Totals::default);
+            let cluster = Cluster::new(&format!("{health}."));
+            drains.handle_health(now, &cluster.services, &cluster.health, Totals::default);
             drains.handle_peers(
                 now,
                 "",
@@ -73,10 +74,10 @@ fn only_a_witness_clears_a_provisional_drain_or_disputes_a_firm_one() {
         (".....", ".?...", false),
     ] {
         for author in [PROVISIONAL, FIRM, "alice"] {
-            let cluster = Cluster::new("..", ".");
+            let cluster = Cluster::new("..");
             let (mut drains, now) = after(health, contact);
             let merged = with_override(&cluster, 0, OverrideValue::Drain, author);
-            let review = drains.review(now, LOCAL, cluster.exchange.overrides(), &merged, Totals::default);
+            let review = drains.review(now, LOCAL, cluster.overrides(), &merged, Totals::default);
             let case = format!("{health} {contact} {author}");
             let is_cleared =
                 review.corrections.iter().any(|(_, request)| request.value == OverrideValue::File);
@@ -92,10 +93,10 @@ fn only_a_witness_clears_a_provisional_drain_or_disputes_a_firm_one() {
 #[test]
 fn witness_keeps_the_drains_of_its_own_side() {
     for (backends, restored) in [("d.", &[("alice", OverrideValue::Drain)][..]), ("f.", &[])] {
-        let cluster = Cluster::new(backends, ".");
+        let cluster = Cluster::new(backends);
         let (mut drains, now) = after("...", ".?.");
         let merged = with_override(&cluster, 0, OverrideValue::Drain, PROVISIONAL);
-        let review = drains.review(now, LOCAL, cluster.exchange.overrides(), &merged, Totals::default);
+        let review = drains.review(now, LOCAL, cluster.overrides(), &merged, Totals::default);
         let corrections: Vec<_> =
             review.corrections.iter().map(|(_, one)| (&*one.author, one.value)).collect();
         assert_eq!(corrections, restored, "{backends}");
@@ -108,10 +109,10 @@ fn ejection_is_cleared_by_a_member_whose_evidence_it_lacks() {
     for (contact, author, cleared) in
         [(".?.", provisional, 1), ("...", provisional, 0), (".?.", Cause::Ejection.author(), 0)]
     {
-        let cluster = Cluster::new("..", ".");
+        let cluster = Cluster::new("..");
         let (mut drains, now) = after("...", contact);
         let merged = with_override(&cluster, 0, OverrideValue::Drain, author);
-        let review = drains.review(now, LOCAL, cluster.exchange.overrides(), &merged, Totals::default);
+        let review = drains.review(now, LOCAL, cluster.overrides(), &merged, Totals::default);
         assert_eq!(review.corrections.len(), cleared, "{contact} {author}");
     }
 }
@@ -128,7 +129,7 @@ fn drain_becomes_firm_when_a_substitute_gets_a_connection() {
         (3, "...", "x..", 0, Some(1), false),
     ] {
         let [before, after, drained] = [before, after, "fff"].map(|backends| {
-            Cluster::with(backends, ".", |service| {
+            Cluster::with(backends, |service| {
                 service.spares = Spares::First;
                 service.backends.iter_mut().skip(first_spare).for_each(|backend| backend.spare = true);
             })
@@ -141,13 +142,13 @@ fn drain_becomes_firm_when_a_substitute_gets_a_connection() {
         let mut traffic = Totals::default();
         (0..3).for_each(|index| connect(&mut traffic, index));
         let mut drains = ProvisionalDrains::default();
-        drains.handle_health(now, &before.effective.services, &before.health, || traffic.clone());
-        drains.handle_health(now, &after.effective.services, &after.health, || traffic.clone());
+        drains.handle_health(now, &before.services, &before.health, || traffic.clone());
+        drains.handle_health(now, &after.services, &after.health, || traffic.clone());
         if let Some(index) = used {
             connect(&mut traffic, index);
         }
         // The drain follows the substitute's first connection.
-        drains.handle_health(now, &after.effective.services, &after.health, || traffic.clone());
+        drains.handle_health(now, &after.services, &after.health, || traffic.clone());
         let overrides = with_override(&after, failed, OverrideValue::Drain, PROVISIONAL);
         let case = format!("spares from {first_spare}, {failed} fails, {used:?} is used");
         let failovers =
@@ -155,7 +156,7 @@ fn drain_becomes_firm_when_a_substitute_gets_a_connection() {
         assert_eq!(failovers.drains.len(), usize::from(is_firm), "{case}");
 
         let cleared = with_override(&drained, failed, OverrideValue::File, PROVISIONAL);
-        let review = drains.review(now, LOCAL, drained.exchange.overrides(), &cleared, Totals::default);
+        let review = drains.review(now, LOCAL, drained.overrides(), &cleared, Totals::default);
         assert_eq!(review.corrections.iter().any(|(_, one)| one.author == FIRM), is_firm, "{case}");
     }
 }
@@ -170,14 +171,14 @@ fn other_site_is_a_witness_only_if_it_checks_the_server_and_has_lost_the_author(
         (Some("x."), PEER, false),
         (Some(".."), NEIGHBOUR, false),
     ] {
-        let foreign = Cluster::with("..", ".", |service| {
+        let foreign = Cluster::with("..", |service| {
             service.address = [192, 0, 2, 99].into();
             "here".clone_into(&mut service.backends[0].site);
         });
-        let local = Cluster::new(own.unwrap_or(".."), ".");
-        let services = if own.is_some() { &local.effective.services[..] } else { &[] };
+        let local = Cluster::new(own.unwrap_or(".."));
+        let services = if own.is_some() { &local.services[..] } else { &[] };
         let mut drains = ProvisionalDrains::default();
-        drains.handle_foreign(foreign.now, foreign.effective.services.iter(), services, &local.health);
+        drains.handle_foreign(foreign.now, foreign.services.iter(), services, &local.health);
         let mut responsive = BTreeMap::from([(PEER, "there"), (NEIGHBOUR, "here")]);
         let mut now = foreign.now;
         for second in 0..20 {
@@ -190,13 +191,10 @@ fn other_site_is_a_witness_only_if_it_checks_the_server_and_has_lost_the_author(
 
         let [provisional, firm] =
             [PROVISIONAL, FIRM].map(|author| with_override(&foreign, 0, OverrideValue::Drain, author));
-        let review = drains.review(now, LOCAL, foreign.exchange.overrides(), &provisional, Totals::default);
+        let review = drains.review(now, LOCAL, foreign.overrides(), &provisional, Totals::default);
         assert_eq!(!review.corrections.is_empty(), is_witness, "{own:?} {lost}");
         assert!(
-            drains
-                .review(now, LOCAL, foreign.exchange.overrides(), &firm, Totals::default)
-                .corrections
-                .is_empty()
+            drains.review(now, LOCAL, foreign.overrides(), &firm, Totals::default).corrections.is_empty()
         );
         assert_eq!(!drains.poll_disputed(&firm).is_empty(), is_witness, "{own:?} {lost}");
     }
@@ -217,7 +215,7 @@ fn drain_is_cleared_if_only_the_silence_of_its_site_has_failed_the_checks() {
     ] {
         let at_b = |service: &mut ServiceSpec| "b".clone_into(&mut service.backends[0].site);
         let mut drains = ProvisionalDrains::default();
-        let mut now = Instant::now();
+        let mut now = epoch();
         let mut overrides = Overrides::default();
         let mut failures = 0;
         let mut failing_since = None;
@@ -234,7 +232,6 @@ fn drain_is_cleared_if_only_the_silence_of_its_site_has_failed_the_checks() {
                 } else {
                     ".."
                 },
-                ".",
                 at_b,
             );
             if has_failed {
@@ -242,7 +239,7 @@ fn drain_is_cleared_if_only_the_silence_of_its_site_has_failed_the_checks() {
             }
             let responsive = BTreeMap::from_iter((contact == '.').then_some((PEER, "b")));
             drains.handle_peers(now, "a", &responsive, &[PEER].into());
-            drains.handle_health(now, &cluster.effective.services, &cluster.health, Totals::default);
+            drains.handle_health(now, &cluster.services, &cluster.health, Totals::default);
             let check = |key, id| Some(CheckHistory { failures, failing_since, ..no_result(key, id) });
             drains.poll_failovers(now, &overrides, check, Totals::default);
         }
@@ -255,10 +252,9 @@ fn drain_is_cleared_if_only_the_silence_of_its_site_has_failed_the_checks() {
 #[test]
 fn primary_that_was_down_at_the_start_counts_as_failed_once_a_spare_is_used() {
     for (backends, connections, expected) in [("x.", 1, 1), ("x.", 0, 0), ("..", 1, 0), ("xx.", 1, 0)] {
-        let cluster =
-            Cluster::with(backends, ".", |service| service.backends.last_mut().unwrap().spare = true);
+        let cluster = Cluster::with(backends, |service| service.backends.last_mut().unwrap().spare = true);
         let mut drains = ProvisionalDrains::default();
-        drains.handle_health(cluster.now, &cluster.effective.services, &cluster.health, Totals::default);
+        drains.handle_health(cluster.now, &cluster.services, &cluster.health, Totals::default);
         let mut traffic = Totals::default();
         traffic.add(
             route(cluster.service(), cluster.service().backends.last().unwrap()),
@@ -279,13 +275,13 @@ fn primary_that_returns_before_the_spares_next_check_is_drained_or_disputed() {
     for (vote, is_spare_failing, drained, disputed) in
         [(Vote::NotUnhealthy, false, 0, 1), (Vote::Unhealthy, false, 1, 0), (Vote::NotUnhealthy, true, 0, 0)]
     {
-        let [healthy, failed] = ["..", "x."]
-            .map(|backends| Cluster::with(backends, ".", |service| service.backends[1].spare = true));
+        let [healthy, failed] =
+            ["..", "x."].map(|backends| Cluster::with(backends, |service| service.backends[1].spare = true));
         let now = failed.now;
         let overrides = Overrides::default();
         let mut drains = ProvisionalDrains::default();
-        drains.handle_health(now, &healthy.effective.services, &healthy.health, Totals::default);
-        drains.handle_health(now, &failed.effective.services, &failed.health, Totals::default);
+        drains.handle_health(now, &healthy.services, &healthy.health, Totals::default);
+        drains.handle_health(now, &failed.services, &failed.health, Totals::default);
         let spare = route(failed.service(), &failed.service().backends[1]);
         let mut traffic = Totals::default();
         traffic.add(spare, Traffic { connections: 1, ..Traffic::default() });

@@ -24,14 +24,13 @@ use phalanx_control::overrides::{
     Cause, Override, OverrideRequest, OverrideValue, Overrides, Subject, Version,
 };
 use phalanx_control::peer_replies::{NoReply, Replies};
-use phalanx_control::reset_agreement::{ServiceBackend, Vote};
 use phalanx_flow::{BackendId, MemberId};
 use phalanx_forwarder::{Route, ServiceKey, Totals};
-use phalanx_health::{Health, HealthTable};
 
 use self::contacts::Contacts;
 use self::watched_backend::{Outcome, WatchedBackend, is_usable};
 use super::manual_recovery::CheckHistory;
+use crate::{Health, HealthTable, ServiceBackend, Vote};
 
 mod contacts;
 mod watched_backend;
@@ -47,7 +46,7 @@ const MAX_REPEAT_STEP_MS: u64 = 16;
 
 /// What this member has seen of its peers, and of the backends that members may drain by themselves.
 #[derive(Default)]
-pub struct ProvisionalDrains {
+pub(crate) struct ProvisionalDrains {
     backends: BTreeMap<ServiceBackend, WatchedBackend>,
     /// The backends of services that only other sites have, whose servers this member checks for its own services.
     foreign: BTreeMap<ServiceBackend, WatchedBackend>,
@@ -71,26 +70,26 @@ pub enum Dispute {
 
 /// What follows from a peer's overrides.
 #[derive(Debug, Default)]
-pub struct Review {
+pub(crate) struct Review {
     /// The overrides that undo received ones, each with the member to attribute it to.
-    pub corrections: Vec<(MemberId, OverrideRequest)>,
+    pub(crate) corrections: Vec<(MemberId, OverrideRequest)>,
     /// This member has accepted a provisional drain, which a peer may be able to refute.
-    pub needs_witness: bool,
+    pub(crate) needs_witness: bool,
 }
 
 /// What follows from the connections that this member has given to substitutes.
 #[derive(Debug, Default)]
-pub struct Failovers {
+pub(crate) struct Failovers {
     /// The firm drains to set.
-    pub drains: Vec<OverrideRequest>,
+    pub(crate) drains: Vec<OverrideRequest>,
     /// The primaries that had failed before this member started, and that a spare has now replaced.
-    pub replaced: Vec<ServiceBackend>,
+    pub(crate) replaced: Vec<ServiceBackend>,
 }
 
 impl ProvisionalDrains {
     /// Notes the peers that respond, each with its site, and drops those that are not `known` any more. Call it several
     /// times per second.
-    pub fn handle_peers(
+    pub(crate) fn handle_peers(
         &mut self,
         now: Instant,
         own_site: &str,
@@ -107,7 +106,7 @@ impl ProvisionalDrains {
     }
 
     /// Notes the backends' health, before it takes effect. `traffic` reads this member's counters.
-    pub fn handle_health(
+    pub(crate) fn handle_health(
         &mut self,
         now: Instant,
         services: &[ServiceSpec],
@@ -130,7 +129,7 @@ impl ProvisionalDrains {
 
     /// Notes the backends of the `foreign` services. This member does not run their checks, so it is a witness only for the
     /// servers that its `own` services check too.
-    pub fn handle_foreign<'a>(
+    pub(crate) fn handle_foreign<'a>(
         &mut self,
         now: Instant,
         foreign: impl Iterator<Item = &'a ServiceSpec>,
@@ -158,7 +157,7 @@ impl ProvisionalDrains {
 
     /// Looks at this member's `checks` and `traffic`. Call it several times per second, before a peer's overrides are merged,
     /// and before a backend returns to use.
-    pub fn poll_failovers(
+    pub(crate) fn poll_failovers(
         &mut self,
         now: Instant,
         overrides: &Overrides,
@@ -186,7 +185,7 @@ impl ProvisionalDrains {
     }
 
     /// Returns the backends to ask all live peers about, if a query is due. [`Self::handle_votes`] must follow.
-    pub fn poll_query(&mut self, now: Instant, overrides: &Overrides) -> Option<Vec<ServiceBackend>> {
+    pub(crate) fn poll_query(&mut self, now: Instant, overrides: &Overrides) -> Option<Vec<ServiceBackend>> {
         if self.query.is_some() || self.queried_at.is_some_and(|at| now < at + QUERY_EVERY) {
             return None;
         }
@@ -203,7 +202,7 @@ impl ProvisionalDrains {
     }
 
     /// Handles the replies to a query. Returns the overrides that clear the provisional drains which only a cut has caused.
-    pub fn handle_votes(
+    pub(crate) fn handle_votes(
         &mut self,
         now: Instant,
         replies: &Replies<Vec<Vote>>,
@@ -229,7 +228,7 @@ impl ProvisionalDrains {
     }
 
     /// Judges the automatic drains that a peer's overrides have added to those from `before`.
-    pub fn review(
+    pub(crate) fn review(
         &mut self,
         now: Instant,
         local: MemberId,
@@ -296,7 +295,7 @@ impl ProvisionalDrains {
 
     /// Returns the backends beside which another server may have taken writes. Each stays among them until an operator
     /// drains or undrains it.
-    pub fn poll_disputed(&mut self, overrides: &Overrides) -> Vec<(ServiceBackend, Dispute)> {
+    pub(crate) fn poll_disputed(&mut self, overrides: &Overrides) -> Vec<(ServiceBackend, Dispute)> {
         self.disputes.retain(|key, (_, known)| {
             let is_settled = operator_version(overrides, key).is_some_and(|latest| Some(latest) != *known);
             (self.backends.contains_key(key) || self.foreign.contains_key(key)) && !is_settled
@@ -319,7 +318,7 @@ impl ProvisionalDrains {
 }
 
 /// Returns automatic drains as provisional ones.
-pub fn provisional(cause: Cause, drains: Vec<OverrideRequest>) -> Vec<OverrideRequest> {
+pub(crate) fn provisional(cause: Cause, drains: Vec<OverrideRequest>) -> Vec<OverrideRequest> {
     drains
         .into_iter()
         .map(|drain| OverrideRequest { author: cause.provisional_author().to_owned(), ..drain })

@@ -2,7 +2,7 @@
 
 use phalanx_config::{AllDown, Spares};
 
-use super::Health;
+use crate::Health;
 
 /// The properties of a backend that decide whether it receives new flows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,29 +4,80 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
-use phalanx_config::EffectiveServices;
 use phalanx_flow::BackendId;
 use phalanx_forwarder::ServiceKey;
 
-use super::check_failure::CheckFailure;
-use super::failure_diagnosis::{self, OwnAddress, Symptom};
+use super::diagnosis::{self, OwnAddress, Symptom};
 use super::state_machine::{Event, Thresholds, Tracker};
 use super::{Health, lock};
 
-/// The latest results of a member's checks, from which it selects its backends.
-pub trait CheckResults {
-    /// Returns the health of each checked backend. Of two entries for one backend, the later one applies.
-    fn health(&self) -> Vec<(ServiceKey, BackendId, Health)>;
+/// One check of a backend that has ended.
+#[derive(Clone, Debug)]
+pub struct Checked {
+    /// When the check began. A reply shows the backend's state at some point after this time.
+    pub began: Instant,
+    /// When it ended.
+    pub ended: Instant,
+    /// The time of day at its end, for display.
+    pub wall_clock: SystemTime,
+    /// Its result.
+    pub outcome: Outcome,
+    /// Why it failed, for display. Empty if it passed.
+    pub reason: String,
+    /// How it failed, if it got no connection to the VIP.
+    pub symptom: Option<Symptom>,
+}
 
-    /// Returns what [`Self::health`] would after a reload with `services`. It changes no check.
-    fn health_after_reload(
-        &self,
-        services: &EffectiveServices,
-        is_joining: bool,
-    ) -> Vec<(ServiceKey, BackendId, Health)>;
+/// The result of one check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The backend passed.
+    Passed,
+    /// The backend replied, and the reply failed the check.
+    Rejected,
+    /// The backend did not reply.
+    Silent,
+    /// A fault of this host prevented the check.
+    NotRun,
+}
 
-    /// Returns true if a backend still has this health, and is not [wavering](BackendCheck::is_wavering).
-    fn confirms(&self, service: ServiceKey, backend: BackendId, health: Health) -> bool;
+/// One service's state of a checked backend. Services that share a check each have their own.
+///
+/// Whoever runs the check records its results here. A result that changes nothing then wakes no other thread.
+#[derive(Clone, Debug)]
+pub struct Subscriber {
+    pub(super) status: Arc<Mutex<BackendCheck>>,
+    pub(super) thresholds: Thresholds,
+    /// The backend is the server on this host, which no other member checks.
+    pub is_own_server: bool,
+}
+
+impl Subscriber {
+    /// Records a check. Pass the returned change to [`Verdicts::handle_changes`](crate::Verdicts::handle_changes).
+    pub fn record(&self, checked: &Checked) -> Option<HealthChange> {
+        let mut status = lock(&self.status);
+        // A local error says nothing about a remote backend, but must end the wait for a first result.
+        if checked.outcome == Outcome::NotRun && !self.is_own_server {
+            return status.assume(false);
+        }
+        status.record(checked, self.thresholds)
+    }
+
+    /// Records how the backend responds on its own address.
+    pub fn record_diagnosis(&self, own_address: OwnAddress) {
+        lock(&self.status).own_address = Some(own_address);
+    }
+
+    /// Returns true if the latest result differs from the health, or the checks have not decided. The next check then
+    /// follows after `retry_interval`.
+    pub fn is_undecided(&self) -> bool {
+        lock(&self.status).tracker.is_undecided()
+    }
+
+    /// Returns true if both are the state of the same backend in the same service.
+    pub fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.status, &other.status)
+    }
 }
 
 /// A backend's health changed.
@@ -112,40 +163,39 @@ impl BackendCheck {
             return None;
         }
         let evidence = self.symptom.zip(self.own_address);
-        Some(match evidence.and_then(|(symptom, own)| failure_diagnosis::cause(symptom, own, self.backend)) {
+        Some(match evidence.and_then(|(symptom, own)| diagnosis::cause(symptom, own, self.backend)) {
             Some(cause) => format!("{}; {cause}", self.last_bad),
             None => self.last_bad.clone(),
         })
     }
 
-    /// Records a check that began at `began` and ends now. Returns the change of health, if any.
-    pub(crate) fn record(
-        &mut self,
-        result: &Result<(), CheckFailure>,
-        symptom: Option<Symptom>,
-        began: Instant,
-        thresholds: Thresholds,
-    ) -> Option<HealthChange> {
-        self.last_duration = Some(began.elapsed());
-        let event = match result {
-            Ok(()) => {
-                self.good += 1;
-                self.last_success_at = Some(began);
-                (self.failing_since, self.own_address) = (None, None);
-                Event::Passed
-            }
-            Err(bad) => {
-                self.bad += 1;
-                (self.last_bad, self.symptom) = (bad.to_string(), symptom);
-                self.failing_since.get_or_insert_with(Instant::now);
-                if bad.is_negative_reply() { Event::Rejected } else { Event::TimedOut }
-            }
+    /// Records a check. Returns the change of health, if any.
+    fn record(&mut self, checked: &Checked, thresholds: Thresholds) -> Option<HealthChange> {
+        let Checked { began, ended, .. } = *checked;
+        self.last_duration = Some(ended - began);
+        let event = match checked.outcome {
+            Outcome::Passed => Event::Passed,
+            Outcome::Rejected => Event::Rejected,
+            Outcome::Silent | Outcome::NotRun => Event::TimedOut,
         };
+        if event == Event::Passed {
+            self.good += 1;
+            self.last_success_at = Some(began);
+            self.failing_since = None;
+            self.own_address = None;
+        } else {
+            self.bad += 1;
+            self.last_bad.clone_from(&checked.reason);
+            self.symptom = checked.symptom;
+            self.failing_since.get_or_insert(ended);
+        }
         self.is_silent = event == Event::TimedOut;
         if !self.is_silent {
             self.last_reply_at = Some(began);
         }
-        self.advance(event, thresholds)
+        let change = self.advance(event, thresholds)?;
+        self.down_since = (change.after == Health::Unhealthy).then_some(checked.wall_clock);
+        Some(change)
     }
 
     /// Sets whether the backend is used until its first check has a result. Returns the change of health, if any.
@@ -160,7 +210,6 @@ impl BackendCheck {
         if after == before {
             return None;
         }
-        self.down_since = (after == Health::Unhealthy).then(SystemTime::now);
         let passed = || (after == Health::Healthy).then(|| "health check passed".to_owned());
         let reason = self.reason().or_else(passed).unwrap_or_default();
         Some(HealthChange { service: self.service, backend: self.backend, before, after, reason })

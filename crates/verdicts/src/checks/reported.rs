@@ -35,12 +35,17 @@ pub(crate) struct Reported(HashMap<(ServiceKey, IpAddr), (Report, SystemTime)>);
 
 impl Reported {
     /// Replaces the reports, and returns the changes of `servers`. A server without a report is usable.
-    pub(crate) fn replace(&mut self, reports: Vec<Report>, servers: &[Server]) -> Vec<HealthChange> {
+    pub(crate) fn replace(
+        &mut self,
+        wall_clock: SystemTime,
+        reports: Vec<Report>,
+        servers: &[Server],
+    ) -> Vec<HealthChange> {
         let earlier = Self(std::mem::take(&mut self.0));
         for report in reports {
             let key = (report.service, report.address);
             let same = earlier.0.get(&key).filter(|(old, _)| old.health == report.health);
-            self.0.insert(key, (report, same.map_or_else(SystemTime::now, |(_, since)| *since)));
+            self.0.insert(key, (report, same.map_or(wall_clock, |(_, since)| *since)));
         }
         let change = |server @ &(service, backend): &Server| {
             let [old, new] = [earlier.get(server), self.get(server)];

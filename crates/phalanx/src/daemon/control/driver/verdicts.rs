@@ -1,0 +1,82 @@
+//! Passes the inputs and outputs of the [`Verdicts`].
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use phalanx_control::Control;
+use phalanx_forwarder::engine::wall_ms;
+use phalanx_host::{Obstacle, Role};
+use phalanx_membership::View;
+use phalanx_verdicts::{Context, Output, Paths, Peers, Verdicts};
+
+use crate::daemon::control::ControlDriver;
+use crate::daemon::control::backends::Backends;
+use crate::daemon::control::inboxes::Finished;
+use crate::daemon::peer_rpc;
+
+impl ControlDriver {
+    /// Gives the verdicts an input, and carries out what follows.
+    pub(in crate::daemon::control) fn with_verdicts(
+        &mut self,
+        now: Instant,
+        input: impl FnOnce(&mut Verdicts, &mut Context<'_>),
+    ) {
+        self.with_backends(now, |backends, context, _| input(&mut backends.verdicts, context));
+    }
+
+    /// Like [`Self::with_verdicts`], for an input that also changes the packet path.
+    pub(super) fn with_backends(
+        &mut self,
+        now: Instant,
+        input: impl FnOnce(&mut Backends, &mut Context<'_>, &mut Control),
+    ) {
+        let traffic = || self.forwarder.traffic();
+        let mut context =
+            Context { now, wall_ms: wall_ms(), overrides: &mut self.overrides.exchange, traffic: &traffic };
+        input(&mut self.backends, &mut context, &mut self.core);
+        while let Some(output) = self.backends.verdicts.poll_output() {
+            match output {
+                Output::Reselect => self.state.inputs.health.advance(),
+                Output::Changed(change) => self.backends.unreported.push(change),
+                Output::CheckNow(key) => self.backends.checks.check_now(&key),
+                Output::AskVotes(question, peers, backends) => {
+                    self.links.ask(peers, peer_rpc::Votes(backends), move |replies| {
+                        Finished::Votes(question, replies)
+                    });
+                }
+                Output::AskResults(peer) => {
+                    self.links.ask(vec![peer], peer_rpc::CheckResults(), Finished::CheckResults)
+                }
+            }
+        }
+    }
+
+    /// Tells the verdicts who the members are. `view` has those that share this member's row table.
+    pub(in crate::daemon::control) fn update_peers(&mut self, view: Arc<View>) {
+        let peers = Peers { view, cluster: Arc::clone(&self.cluster), lost: self.roster.lost_members() };
+        self.with_verdicts(Instant::now(), |verdicts, _| verdicts.handle_peers(peers));
+    }
+
+    /// Runs the verdicts' timers, with the host's latest next hops.
+    pub(in crate::daemon::control) fn tick_verdicts(&mut self, now: Instant) {
+        let mut paths = Paths::default();
+        for destination in self.next_hops.unreachable() {
+            paths.unreachable.insert(destination.address);
+            if destination.role == Role::Backend && destination.why != Obstacle::Resolving {
+                paths.failed_backends.insert(destination.address);
+            }
+            if matches!(destination.why, Obstacle::NoReply(_)) {
+                paths.silent.insert(destination.address);
+            }
+        }
+        let advertisements = self.shared.advertiser.current();
+        let on_members =
+            self.state.effective().services.iter().filter(|service| service.on_members.is_some());
+        paths.vips_with_router = on_members
+            .map(|service| service.address)
+            .filter(|vip| advertisements.hears_router(*vip))
+            .collect();
+        self.with_verdicts(now, |verdicts, context| verdicts.handle_timeout(context, paths));
+        self.backends.handle_timeout(now, self.overrides.current());
+    }
+}

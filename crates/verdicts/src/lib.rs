@@ -1,0 +1,31 @@
+//! A member's verdict on each backend, sans-io: whether it takes new connections, loses its open ones, or stays drained.
+//!
+//! ```text
+//!   check results ─► Checks ─► Selection ─► packet path
+//!                                  │
+//!                                  ├─► failed backends ─► peers' votes ─► resets, drains
+//!                                  └─► Outage ─► phalanx_fitness
+//! ```
+//! [`Verdicts`] has the whole loop. The daemon and the simulator only pass its inputs and outputs.
+
+mod agreement;
+mod checks;
+mod drains;
+mod inputs;
+mod outage;
+mod resets;
+mod selection;
+mod verdicts;
+
+pub use agreement::{ServiceBackend, Vote};
+pub use checks::{
+    BackendCheck, CheckPlan, Checked, Checks, Health, HealthChange, HealthStatusHandle, Outcome, OwnAddress,
+    Report, Subscriber, Symptom, silent_vip_causes,
+};
+pub use drains::provisional::{Dispute, needs_every_choice, route};
+pub use inputs::{Context, LostMember, Paths, Peers, Services};
+pub use selection::{Fallback, HealthTable, Selection, Usable, expected_failures, prefers_site};
+pub use verdicts::{Output, Question, Verdicts};
+
+#[cfg(test)]
+mod tests;

@@ -21,6 +21,8 @@ use phalanx_flow::decide::Outcome;
 use phalanx_flow::{MemberId, Row};
 use phalanx_forwarder::Counters;
 
+use crate::ClientPackets;
+
 /// The lost members are presumed down this long after the first packet, because their gossip would have arrived by
 /// then. A reachable member is back in the membership view after about 0.3 s.
 pub(crate) const GUARD_TIME: Duration = Duration::from_secs(2);
@@ -98,15 +100,13 @@ pub(crate) struct Traffic {
     forwarded: Arrivals,
     /// `None` while the links' counters are unknown.
     of_links: Option<Arrivals>,
-    /// The time of the last sample, and its count without pings and echoes.
-    sampled: Option<(Instant, u64)>,
-    last_client_packet: Option<Instant>,
+    clients: ClientPackets,
 }
 
 impl Traffic {
-    /// A packet other than a ping or an echo has arrived after this time.
+    /// See [`ClientPackets::last`].
     pub(crate) const fn last_client_packet(&self) -> Option<Instant> {
-        self.last_client_packet
+        self.clients.last()
     }
 
     /// Restarts the measurement, because traffic from before a loss proves nothing.
@@ -118,12 +118,7 @@ impl Traffic {
     /// Samples the counters. Returns whether to treat the lost members as suspected.
     pub(crate) fn sample(&mut self, now: Instant, counters: &Counters, link_packets: Option<u64>) -> bool {
         let packets = counters.outcomes.iter().sum::<u64>() - counters.outcome(Outcome::Passed);
-        let of_clients = packets - counters.outcome(Outcome::Echo);
-        if let Some((at, before)) = self.sampled.replace((now, of_clients))
-            && before != of_clients
-        {
-            self.last_client_packet = Some(at);
-        }
+        self.clients.sample(now, packets - counters.outcome(Outcome::Echo), link_packets);
         self.forwarded.sample(now, packets);
         self.of_links = link_packets.map(|packets| {
             let mut arrivals = self.of_links.unwrap_or(Arrivals { packets, ..Arrivals::default() });

@@ -21,6 +21,7 @@ mod chaos;
 pub mod checks;
 pub mod consistency_comparison;
 pub mod coordination_schedule;
+pub mod databases;
 pub mod double_failure;
 pub mod fault_detection;
 pub mod faults;

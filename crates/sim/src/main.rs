@@ -15,6 +15,8 @@ use phalanx_sim::site_incidents::Totals;
 use phalanx_sim::world::{Crashes, Report};
 use phalanx_sim::{consistency_comparison, double_failure, fault_detection, site_incidents};
 
+mod databases_command;
+
 /// Simulate a cluster in virtual time, deterministically for each seed.
 #[derive(Debug, Parser)]
 #[command(name = "cargo xtask sim", bin_name = "cargo xtask sim")]
@@ -52,6 +54,12 @@ struct Cli {
     /// Apply single faults while the router ignores pings or the checks of working servers fail, and let gateways die.
     #[arg(long, conflicts_with_all = ["catalog", "coordination"])]
     surroundings: bool,
+    /// Run a database with one writer through switchovers, failing checks, reboots of switches and power cuts.
+    #[arg(long, conflicts_with_all = ["catalog", "coordination", "surroundings", "fault", "faults", "shrink"])]
+    databases: bool,
+    /// With --databases, switch this rule off.
+    #[arg(long, requires = "databases")]
+    plant: Option<phalanx_sim::databases::Planted>,
     /// The forwarding method. With nat, replies pass an arbitrary member, and drained TCP backends are removed. With snat,
     /// backends have sockets for the translated tuples.
     #[arg(long, default_value = "gue", value_parser = ["gue", "nat", "snat"], conflicts_with_all = ["consistency", "losses", "incidents"])]
@@ -147,6 +155,12 @@ struct Cli {
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
+    if cli.databases {
+        return match cli.trace {
+            Some(seed) => databases_command::trace(seed, cli.plant),
+            None => databases_command::run_seeds(cli.from..cli.from + cli.seeds, cli.threads, cli.plant),
+        };
+    }
     if cli.method == "snat" && cli.sites > 1 {
         eprintln!("source NAT does not work with flows that are owned at their entry site");
         return ExitCode::FAILURE;

@@ -1,0 +1,433 @@
+//! Compares what the members do with the truth.
+//!
+//! | checker | invariant |
+//! |---|---|
+//! | `one-writer` | No two servers take connections as the writer for longer than the checks need, unless a critical problem says so. |
+//! | `unharmed` | A server that works in its role, and that some member reaches, loses no connection and is not drained. |
+//! | `stays` | No member steps aside unless its own path is at fault. |
+//! | `recovers` | Once the faults have ended, the service returns by itself. Only a server that was really replaced stays drained. |
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use phalanx_control::overrides::{Cause, Override, Subject, Version};
+use phalanx_flow::MemberId;
+
+use super::World;
+use super::clients::{Attempt, Connection};
+use super::member::index_of;
+use super::scenario::{Database, Filter, Scenario};
+use crate::checks::Violation;
+
+/// The time that the members have, beyond their checks, to exchange votes and to build their tables.
+const SLACK: Duration = Duration::from_secs(3);
+
+/// `several_primaries` is reported after this time.
+const SEVERAL_PRIMARIES_AFTER: Duration = Duration::from_secs(5);
+
+/// The result of one run.
+#[derive(Debug, Default)]
+pub struct Report {
+    /// The first violation of each invariant.
+    pub violations: Vec<Violation>,
+    /// A member has drained or reset a working server that only the other side of a partition reached.
+    pub has_served_both_sides: bool,
+    /// A server has taken connections after another had replaced it.
+    pub has_two_writers: bool,
+    /// A member has reported a second writer.
+    pub has_reported_writers: bool,
+    /// The servers that are drained at the end.
+    pub drained: BTreeSet<usize>,
+    /// The attempts of clients outside the members' machines to connect.
+    pub attempts: u64,
+    /// Those that have reached a server which takes writes.
+    pub served: u64,
+    /// When the last of the others was made.
+    pub last_failure_at: Duration,
+    /// What has happened, if that was asked for.
+    pub log: Vec<(Duration, String)>,
+}
+
+pub(super) struct Checkers {
+    report: Report,
+    servers: Vec<ServerHistory>,
+    /// What each member's checks could have shown of each server.
+    outages: Vec<Vec<Outage>>,
+    members: Vec<MemberHistory>,
+    /// The automatic drains that any member has set.
+    drains: BTreeSet<Version>,
+    /// Since when several servers have taken writes, in a database with roles.
+    several_primaries_since: Option<Duration>,
+    /// A second writer that no member has reported yet.
+    unreported: Option<Violation>,
+    /// When a member last reported a second writer.
+    reported_at: Option<Duration>,
+}
+
+#[derive(Clone, Default)]
+struct ServerHistory {
+    /// Since when it has worked in its role, and some member has reached it.
+    sound_since: Option<Duration>,
+    /// When it last took writes.
+    wrote_at: Duration,
+    /// When it first took a connection. In a database with roles, that is since another server also became a primary.
+    first_used_at: Option<Duration>,
+    /// Since when a member has had it drained.
+    drained_since: Option<Duration>,
+    /// Why its latest drain was needless, if it was.
+    needless_drain: Option<String>,
+}
+
+/// The latest time in which a server would have failed a member's checks.
+#[derive(Clone, Copy, Default)]
+struct Outage {
+    lasts: bool,
+    /// For how long no other server would have passed either.
+    shared_for: Duration,
+    /// For how long another one would have passed.
+    outlived_for: Duration,
+}
+
+#[derive(Clone, Copy, Default)]
+struct MemberHistory {
+    /// When its path to a server was last worse than a peer's.
+    own_fault_at: Option<Duration>,
+    /// When it last reached no peer that reaches a sound server which it does not reach itself.
+    partitioned_at: Option<Duration>,
+    /// When a firewall last filtered its checks.
+    filtered_at: Option<Duration>,
+    sampled_at: Duration,
+}
+
+impl Checkers {
+    pub(super) fn new(scenario: &Scenario) -> Self {
+        let servers = scenario.server_hosts.len();
+        Self {
+            report: Report::default(),
+            servers: vec![ServerHistory::default(); servers],
+            outages: vec![vec![Outage::default(); servers]; scenario.members()],
+            members: vec![MemberHistory::default(); scenario.members()],
+            drains: BTreeSet::new(),
+            several_primaries_since: None,
+            unreported: None,
+            reported_at: None,
+        }
+    }
+
+    pub(super) fn drained_since(&self, server: usize) -> Option<Duration> {
+        self.servers[server].drained_since
+    }
+}
+
+impl World<'_> {
+    /// Notes the truth, and the problems that the members report. Call it often, and after each change.
+    pub(super) fn sample(&mut self) {
+        let now = self.now;
+        let servers = 0..self.truth.servers.len();
+        for server in servers.clone() {
+            let is_sound = self.witnesses(server).next().is_some();
+            let is_drained = (0..self.machines.len()).any(|member| self.drains(member, server));
+            let history = &mut self.checkers.servers[server];
+            history.sound_since = is_sound.then(|| history.sound_since.unwrap_or(now));
+            history.drained_since = is_drained.then(|| history.drained_since.unwrap_or(now));
+            if self.truth.takes_writes(server) {
+                history.wrote_at = now;
+            }
+        }
+        for member in 0..self.machines.len() {
+            self.sample_member(member);
+        }
+        if self.scenario.database != Database::Spares {
+            let has_several = servers.filter(|server| self.truth.takes_writes(*server)).count() > 1;
+            self.checkers.several_primaries_since =
+                has_several.then(|| self.checkers.several_primaries_since.unwrap_or(now));
+            if !has_several {
+                self.checkers.servers.iter_mut().for_each(|history| history.first_used_at = None);
+            }
+        }
+        let mut processes = self.machines.iter().filter_map(|machine| machine.process.as_ref());
+        if processes.any(|process| !process.verdicts.disputes().is_empty()) {
+            self.checkers.reported_at = Some(now);
+            self.checkers.report.has_reported_writers = true;
+            self.checkers.unreported = None;
+        }
+    }
+
+    fn sample_member(&mut self, member: usize) {
+        let now = self.now;
+        let elapsed = now - std::mem::replace(&mut self.checkers.members[member].sampled_at, now);
+        let runs = self.machines[member].runs();
+        let passes = |server: usize| runs && self.truth.passes_for(member, server);
+        let servers = 0..self.truth.servers.len();
+        let is_any_passing = servers.clone().any(passes);
+        for server in servers.clone() {
+            let outage = &mut self.checkers.outages[member][server];
+            match (passes(server), outage.lasts) {
+                (true, _) => outage.lasts = false,
+                (false, false) => *outage = Outage { lasts: true, ..Outage::default() },
+                (false, true) if is_any_passing => outage.outlived_for += elapsed,
+                (false, true) => outage.shared_for += elapsed,
+            }
+        }
+        for server in servers.filter(|server| !self.truth.has_check_path(member, *server)) {
+            let has_better_peer =
+                (0..self.machines.len()).any(|peer| self.truth.has_check_path(peer, server));
+            let has_witness = self.witnesses(server).next().is_some();
+            let is_partitioned =
+                has_witness && !self.witnesses(server).any(|peer| self.truth.links_members(member, peer));
+            let history = &mut self.checkers.members[member];
+            if has_better_peer {
+                history.own_fault_at = Some(now);
+            }
+            if is_partitioned && self.truth.is_online(member) {
+                history.partitioned_at = Some(now);
+            }
+            if self.truth.filter(member, server) != Filter::Accepts {
+                history.filtered_at = Some(now);
+            }
+        }
+    }
+
+    pub(super) fn observe_attempt(&mut self, attempt: Attempt, is_local: bool) {
+        if !is_local {
+            let report = &mut self.checkers.report;
+            report.attempts += 1;
+            if matches!(attempt, Attempt::Connected { server, .. } if self.truth.takes_writes(server)) {
+                report.served += 1;
+            } else {
+                report.last_failure_at = self.now;
+            }
+        }
+        match attempt {
+            Attempt::Connected { member, server } => self.check_writer(member, server),
+            // A member whose checks are filtered cannot know better until it has stepped aside.
+            Attempt::Refused(member)
+                if !is_local && !self.is_recent(self.checkers.members[member].filtered_at) =>
+            {
+                let is_available = |server: &usize| {
+                    self.has_long_been_sound(*server)
+                        && self.truth.passes_for(member, *server)
+                        && !self.drains(member, *server)
+                };
+                let is_partitioned = self.is_recent(self.checkers.members[member].partitioned_at);
+                if let Some(server) =
+                    (0..self.truth.servers.len()).find(is_available).filter(|_| !is_partitioned)
+                {
+                    self.violate(
+                        "unharmed",
+                        format!("m{} refuses a client, although s{} works", member + 1, server + 1),
+                    );
+                }
+            }
+            Attempt::Refused(_) | Attempt::Ignored => {}
+        }
+    }
+
+    fn check_writer(&mut self, member: usize, server: usize) {
+        let now = self.now;
+        let limit = self.scenario.timers.detection() + SLACK;
+        let histories = &mut self.checkers.servers;
+        histories[server].first_used_at.get_or_insert(now);
+        let has_lasted =
+            |history: &ServerHistory, limit| history.first_used_at.is_some_and(|at| now > at + limit);
+        let mut others = (0..histories.len()).filter(|other| *other != server);
+        let rival = match self.scenario.database {
+            Database::Spares => others.find(|other| *other > server && has_lasted(&histories[*other], limit)),
+            Database::Roles { .. } if !self.truth.takes_writes(server) => {
+                if now > histories[server].wrote_at + limit && !self.truth.servers[server].is_frozen {
+                    self.violate(
+                        "one-writer",
+                        format!("m{} still sends clients to s{}, a replica", member + 1, server + 1),
+                    );
+                }
+                return;
+            }
+            Database::Roles { is_single, .. } => {
+                let rival = others.find(|other| {
+                    self.truth.takes_writes(*other)
+                        && has_lasted(&histories[*other], limit + SEVERAL_PRIMARIES_AFTER)
+                });
+                if is_single && self.truth.is_false_primary(server) {
+                    self.check_false_primary(member, server);
+                }
+                rival
+            }
+        };
+        let Some(rival) = rival else { return };
+        self.checkers.report.has_two_writers = true;
+        if !self.is_recent(self.checkers.reported_at) {
+            let what = format!(
+                "m{} sends a client to s{} beside s{}, and no problem says so",
+                member + 1,
+                server + 1,
+                rival + 1
+            );
+            self.checkers.unreported.get_or_insert(Violation { checker: "one-writer", at: now, what });
+        }
+    }
+
+    /// With `single_primary`, a false primary gets no connection from a member for which the elected one has kept passing.
+    fn check_false_primary(&mut self, member: usize, server: usize) {
+        let history = self.checkers.members[member];
+        let has_elected = (0..self.truth.servers.len())
+            .any(|other| other != server && self.has_long_been_sound(other) && !self.drains(member, other));
+        if has_elected && !self.is_recent(history.own_fault_at) {
+            self.violate(
+                "one-writer",
+                format!("m{} sends a client to s{}, a false primary", member + 1, server + 1),
+            );
+        }
+    }
+
+    pub(super) fn observe_reset(&mut self, member: usize, connection: &Connection) {
+        let server = connection.server;
+        self.log(|| format!("m{} resets a connection of s{}", member + 1, server + 1));
+        // A connection that was opened by a check from before the server's last fault may be reset for that fault.
+        let sound_since = self.checkers.servers[server].sound_since;
+        if sound_since.zip(connection.checked_at).is_none_or(|(since, checked_at)| checked_at < since) {
+            return;
+        }
+        if self.is_recent(self.checkers.members[member].partitioned_at) {
+            self.checkers.report.has_served_both_sides = true;
+        } else {
+            self.violate(
+                "unharmed",
+                format!("m{} resets a connection of s{}, which works", member + 1, server + 1),
+            );
+        }
+    }
+
+    /// Judges each automatic drain when its author has just set it.
+    pub(super) fn observe_overrides(&mut self, member: usize) {
+        for server in 0..self.truth.servers.len() {
+            let Some(drain) = self.drain_of(member, server).cloned() else { continue };
+            if !self.checkers.drains.insert(drain.version) {
+                continue;
+            }
+            let author = index_of(MemberId(drain.version.member));
+            self.log(|| format!("m{} drains s{}: {}", author + 1, server + 1, drain.author));
+            // A member repeats a drain to make it firm, or to restore it.
+            if self.checkers.servers[server].drained_since.is_some() {
+                continue;
+            }
+            let outage = self.checkers.outages[author][server];
+            let timers = self.scenario.timers;
+            // After a fault of all servers, the primary has time to follow its spare. A role check needs no such time.
+            let was_shared =
+                self.scenario.database == Database::Spares && outage.shared_for > timers.first_result();
+            let is_replaced = if was_shared {
+                outage.outlived_for > timers.interval * timers.fall
+            } else {
+                !outage.outlived_for.is_zero()
+            };
+            self.checkers.servers[server].needless_drain = (!is_replaced).then(|| {
+                format!(
+                    "m{} has drained s{}, which another server outlived for {:.1?}",
+                    author + 1,
+                    server + 1,
+                    outage.outlived_for
+                )
+            });
+            if !self.has_long_been_sound(server) {
+                continue;
+            }
+            if self.is_recent(self.checkers.members[author].partitioned_at) {
+                self.checkers.report.has_served_both_sides = true;
+            } else {
+                self.violate("unharmed", format!("m{} drains s{}, which works", author + 1, server + 1));
+            }
+        }
+    }
+
+    pub(super) fn observe_demotion(&mut self, member: usize, is_demoted: bool) {
+        self.log(|| {
+            format!("m{} {}", member + 1, if is_demoted { "steps aside" } else { "owns flows again" })
+        });
+        if is_demoted && !self.is_recent(self.checkers.members[member].own_fault_at) {
+            self.violate(
+                "stays",
+                format!("m{} steps aside, although its paths are as good as its peers'", member + 1),
+            );
+        }
+    }
+
+    /// Checks the state after all faults have ended.
+    pub(super) fn finish(mut self) -> Report {
+        let servers = 0..self.truth.servers.len();
+        self.checkers.report.drained =
+            servers.clone().filter(|server| self.checkers.drained_since(*server).is_some()).collect();
+        for server in self.checkers.report.drained.clone() {
+            if let Some(what) = self.checkers.servers[server].needless_drain.take() {
+                self.violate("recovers", what);
+            }
+        }
+        let writer = servers.into_iter().find(|server| {
+            self.truth.takes_writes(*server) && !self.checkers.report.drained.contains(server)
+        });
+        for member in 0..self.machines.len() {
+            if self.truth.hosts[member].site >= self.scenario.serving_sites || !self.machines[member].runs() {
+                continue;
+            }
+            let attempt = self.connect(member, false);
+            self.observe_attempt(attempt, false);
+            if !matches!(attempt, Attempt::Connected { server, .. } if Some(server) == writer) {
+                self.violate(
+                    "recovers",
+                    format!("a client of m{} does not reach the writer: {attempt:?}", member + 1),
+                );
+            }
+            if self.machines[member]
+                .process
+                .as_ref()
+                .is_some_and(|process| process.fitness.flows.better().is_some())
+            {
+                self.violate("recovers", format!("m{} still owns no flows", member + 1));
+            }
+        }
+        let mut report = self.checkers.report;
+        report.violations.extend(self.checkers.unreported);
+        report.log = self.log.unwrap_or_default();
+        report
+    }
+
+    /// Returns true if a member has a server drained.
+    pub(super) fn drains(&self, member: usize, server: usize) -> bool {
+        self.drain_of(member, server).is_some()
+    }
+
+    fn drain_of(&self, member: usize, server: usize) -> Option<&Override> {
+        let machine = &self.machines[member];
+        let service = &machine.file.services[0];
+        let subject = Subject::Backend(service.key(), service.backends[server].key());
+        let set = machine.process.as_ref()?.overrides.overrides().get(self.clock(), &subject)?;
+        Some(set).filter(|set| set.cause() == Some(Cause::Failure))
+    }
+
+    /// Iterates over the members that check a working server with success, and that clients reach.
+    fn witnesses(&self, server: usize) -> impl Iterator<Item = usize> {
+        (0..self.machines.len()).filter(move |member| {
+            self.truth.hosts[*member].site < self.scenario.serving_sites
+                && self.machines[*member].active().is_some()
+                && self.truth.is_online(*member)
+                && self.truth.passes_for(*member, server)
+        })
+    }
+
+    /// Returns true if all members have had the time to see that the server is sound.
+    fn has_long_been_sound(&self, server: usize) -> bool {
+        self.checkers.servers[server].sound_since.is_some_and(|since| !self.is_recent(Some(since)))
+    }
+
+    /// Returns true if the members' checks and votes may not have caught up with an event at this time yet.
+    fn is_recent(&self, at: Option<Duration>) -> bool {
+        at.is_some_and(|at| self.now <= at + self.scenario.timers.detection() + SLACK)
+    }
+
+    fn violate(&mut self, checker: &'static str, what: String) {
+        self.log(|| format!("!! {checker}: {what}"));
+        let violations = &mut self.checkers.report.violations;
+        if violations.iter().all(|known| known.checker != checker) {
+            violations.push(Violation { checker, at: self.now, what });
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! The clients, and the operator who undrains a server that has returned.
+
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::time::Duration;
+
+use phalanx_control::overrides::{OverrideRequest, OverrideValue, Subject};
+use phalanx_flow::member::Liveness;
+use phalanx_forwarder::Traffic;
+use phalanx_verdicts::{needs_every_choice, route};
+use rand::RngExt as _;
+use rand::seq::IndexedRandom as _;
+
+use super::World;
+use super::member::index_of;
+use super::scenario::Database;
+
+/// The clients keep this many connections to each server open.
+const POOL_SIZE: usize = 12;
+
+/// The operator undrains a server once it has been back for this long.
+const OPERATOR_DELAY: Duration = Duration::from_secs(5);
+
+/// An open connection.
+pub(super) struct Connection {
+    /// Decides its owner and its backup.
+    hash: u64,
+    site: usize,
+    pub(super) server: usize,
+    /// The start of the last check that the server had passed for the member that chose it.
+    pub(super) checked_at: Option<Duration>,
+}
+
+/// What becomes of a client's SYN.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Attempt {
+    /// No reply arrives, so the client will repeat it.
+    Ignored,
+    /// This member answers with a RST.
+    Refused(usize),
+    /// This member has chosen this server, which accepts it.
+    Connected { member: usize, server: usize },
+}
+
+impl World<'_> {
+    pub(super) fn run_clients(&mut self) {
+        // A connection ends with its server's process.
+        self.connections.retain(|connection| self.truth.servers[connection.server].runs);
+        for site in
+            (0..self.scenario.serving_sites).filter(|site| self.truth.has_clients(*site)).collect::<Vec<_>>()
+        {
+            let members: Vec<usize> = (0..self.machines.len())
+                .filter(|member| {
+                    self.truth.hosts[*member].site == site && self.machines[*member].active().is_some()
+                })
+                .collect();
+            if self.rng.random_bool(self.scenario.connect_rate) {
+                let reached: Vec<usize> =
+                    members.iter().copied().filter(|member| self.truth.reaches_router(*member)).collect();
+                let entry = reached.choose(&mut self.rng).copied();
+                let attempt = entry.map_or(Attempt::Ignored, |entry| self.connect(entry, false));
+                self.observe_attempt(attempt, false);
+            }
+            for member in members {
+                if self.scenario.has_local_clients && self.rng.random_bool(self.scenario.connect_rate) {
+                    let attempt = self.connect(member, true);
+                    self.observe_attempt(attempt, true);
+                }
+            }
+        }
+    }
+
+    /// Sends a SYN to member `entry`, from its link or from a program on its own machine.
+    pub(super) fn connect(&mut self, entry: usize, is_local: bool) -> Attempt {
+        let hash = self.rng.random();
+        let Some(process) = self.machines[entry].process.as_mut() else { return Attempt::Ignored };
+        if is_local {
+            process.own_packets += 1;
+        } else {
+            process.link_packets += 1;
+        }
+        let is_reached =
+            |member: &usize| self.machines[*member].active().is_some() && self.truth.reaches(entry, *member);
+        let holders = self.holders(entry, hash);
+        let Some(owner) = holders.first().copied().filter(is_reached) else { return Attempt::Ignored };
+        let backup = holders.get(1).copied().filter(is_reached);
+
+        let Some(process) = self.machines[owner].process.as_mut() else { return Attempt::Ignored };
+        let service = &process.services.served[0];
+        let usable = &process.selection.usable[0];
+        if usable.is_empty() {
+            return if process.selection.health.refuses(service.key()) {
+                Attempt::Refused(owner)
+            } else {
+                Attempt::Ignored
+            };
+        }
+        let chosen = usable[hash as usize % usable.len()].id;
+        let server = self.scenario.server_at(chosen.ip()).expect("a server");
+        let route = route(service, &service.backends[server]);
+        let last_pass = process
+            .verdicts
+            .checks()
+            .own_result(service.key(), chosen)
+            .and_then(|check| check.last_success_at);
+        if needs_every_choice(service) {
+            process.traffic.add_choices(route, 1);
+        }
+        let sender = backup.filter(|_| self.scenario.has_source_nat).unwrap_or(owner);
+        if let Some(process) = self.machines[sender].process.as_mut() {
+            process.traffic.add(route, Traffic { connections: 1, ..Traffic::default() });
+        }
+
+        let target = &self.truth.servers[server];
+        if !target.runs || !self.truth.reaches(sender, target.host) {
+            return Attempt::Ignored;
+        }
+        if self.connections.iter().filter(|open| open.server == server).count() < POOL_SIZE {
+            let checked_at = last_pass.map(|began| began - self.epoch);
+            self.connections.push(Connection {
+                hash,
+                site: self.truth.hosts[entry].site,
+                server,
+                checked_at,
+            });
+        }
+        Attempt::Connected { member: owner, server }
+    }
+
+    /// Has a member reset the connections that it owns, if it evicts their server and reaches their clients.
+    pub(super) fn reset_connections(&mut self, member: usize) {
+        let Some(process) = self.machines[member].active().filter(|_| self.truth.reaches_router(member))
+        else {
+            return;
+        };
+        let evicted = process.failed.iter().flat_map(|failed| &failed.evicted);
+        let evicted: Vec<usize> =
+            evicted.filter_map(|backend| self.scenario.server_at(backend.ip())).collect();
+        let site = self.truth.hosts[member].site;
+        let (reset, kept): (Vec<Connection>, _) =
+            std::mem::take(&mut self.connections).into_iter().partition(|open| {
+                open.site == site
+                    && evicted.contains(&open.server)
+                    && self.holders(member, open.hash).first() == Some(&member)
+            });
+        self.connections = kept;
+        for connection in reset {
+            self.observe_reset(member, &connection);
+        }
+    }
+
+    /// Where the database has roles, undrains each drained server that has returned, as a replica or as the elected primary.
+    pub(super) fn run_operator(&mut self) {
+        if self.scenario.database == Database::Spares {
+            return;
+        }
+        let clock = self.clock();
+        let wall_ms = self.now.as_millis() as u64;
+        for server in 0..self.truth.servers.len() {
+            let has_returned = self.truth.servers[server].runs && !self.truth.is_false_primary(server);
+            let is_due =
+                self.checkers.drained_since(server).is_some_and(|since| self.now > since + OPERATOR_DELAY);
+            if !has_returned || !is_due {
+                continue;
+            }
+            let Some(member) = (0..self.machines.len())
+                .find(|member| self.machines[*member].runs() && self.drains(*member, server))
+            else {
+                continue;
+            };
+            let machine = &mut self.machines[member];
+            let Some(process) = machine.process.as_mut() else { continue };
+            let service = &machine.file.services[0];
+            let undrain = OverrideRequest {
+                subject: Subject::Backend(service.key(), service.backends[server].key()),
+                value: OverrideValue::File,
+                author: "operator".to_owned(),
+                lasts: None,
+                deadline: None,
+            };
+            process.overrides.set(clock, wall_ms, machine.file.member.id, vec![undrain]);
+            process.overrides.share();
+            self.log(|| format!("-- an operator undrains s{} on m{}", server + 1, member + 1));
+            self.reconcile(member);
+        }
+    }
+
+    /// Returns the members that may hold a connection, best first, as `member` sees them. Suspected members are skipped.
+    fn holders(&self, member: usize, hash: u64) -> Vec<usize> {
+        let Some(process) = &self.machines[member].process else { return Vec::new() };
+        let ranked = process.gossip.peers.view.ranked().map(|(peer, _)| peer);
+        let mut holders: Vec<usize> =
+            ranked.filter(|peer| peer.liveness == Liveness::Alive).map(|peer| index_of(peer.id)).collect();
+        holders.sort_by_key(|holder| {
+            let mut hasher = DefaultHasher::new();
+            (hash, holder).hash(&mut hasher);
+            hasher.finish()
+        });
+        holders
+    }
+}

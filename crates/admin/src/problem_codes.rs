@@ -96,6 +96,14 @@ codes! {
     FailoverDisputed = "failover_disputed" Critical
         "Some members have failed over from a backend that worked for others, as in a partition, so two servers may have taken writes"
         "Compare the servers' data; then run `phalanx drain` for the backend to confirm the failover, or `phalanx undrain` to return to it";
+    /// See [manual recovery](../reference/failed-backends.md#manual-recovery).
+    FailoverBlocked = "failover_blocked" Critical
+        "A backend with `on_recovery = \"manual\"` fails one member's checks but not another's, and that member cannot step aside, so it ignores new connections"
+        "Mend that member's path to the backend, or run `phalanx drain` for the backend to fail over";
+    /// See [databases](../operate/failed-backends.md#databases).
+    SeveralPrimaries = "several_primaries" Critical
+        "Several backends of a service with `primary_only` have passed the check for 5 s. All get connections, or with `single_primary` none gets new ones"
+        "Stop, demote or drain the false primary";
     /// See [failed backends](../operate/failed-backends.md).
     ServiceFailsOpen = "service_fails_open" Critical
         "No backend of a service is healthy, so all of them are used"

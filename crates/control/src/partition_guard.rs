@@ -115,11 +115,14 @@ impl Traffic {
         self.of_links = None;
     }
 
+    /// Samples the counters for [`Self::last_client_packet`].
+    pub(crate) fn sample_clients(&mut self, now: Instant, counters: &Counters, link_packets: Option<u64>) {
+        self.clients.sample(now, handled_packets(counters) - counters.outcome(Outcome::Echo), link_packets);
+    }
+
     /// Samples the counters. Returns whether to treat the lost members as suspected.
     pub(crate) fn sample(&mut self, now: Instant, counters: &Counters, link_packets: Option<u64>) -> bool {
-        let packets = counters.outcomes.iter().sum::<u64>() - counters.outcome(Outcome::Passed);
-        self.clients.sample(now, packets - counters.outcome(Outcome::Echo), link_packets);
-        self.forwarded.sample(now, packets);
+        self.forwarded.sample(now, handled_packets(counters));
         self.of_links = link_packets.map(|packets| {
             let mut arrivals = self.of_links.unwrap_or(Arrivals { packets, ..Arrivals::default() });
             arrivals.sample(now, packets);
@@ -132,6 +135,11 @@ impl Traffic {
     pub(crate) fn is_steady(&self, now: Instant) -> bool {
         self.forwarded.is_steady(now)
     }
+}
+
+/// Returns the packets that the forwarder has not passed to the kernel.
+fn handled_packets(counters: &Counters) -> u64 {
+    counters.outcomes.iter().sum::<u64>() - counters.outcome(Outcome::Passed)
 }
 
 /// Since when a count of packets has been rising.

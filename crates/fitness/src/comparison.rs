@@ -12,6 +12,10 @@
 //! "Serves more" is a strict order. Two members with the same outage never yield to each other, and the member that
 //! serves most is never demoted. A dead backend affects all members equally, and demotes none.
 //!
+//! Nor does a backend that recovers or is promoted, although one member's check always finds that first. A peer's pass counts
+//! only once this member has failed a later check of each backend. That must be later than the peer's *first* pass, because its
+//! latest one is always newer.
+//!
 //! The same comparison, for the services of one VIP, tells the member which routes to leave to a peer.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,6 +69,24 @@ pub(crate) fn routes(
     routes
 }
 
+/// Returns when a peer has first reported a passed check during the outage, for each service in [`Outage::failed_checks`].
+pub(crate) fn first_passes(
+    now: Instant,
+    outage: &Outage,
+    peers: &Reports,
+    last: &BTreeMap<ServiceKey, Instant>,
+) -> BTreeMap<ServiceKey, Instant> {
+    let mut passes = last.clone();
+    passes.retain(|key, reported_at| outage.services.get(key).is_some_and(|since| *reported_at > *since));
+    for (query, _, reply) in peers.replies() {
+        for key in reply.iter().flat_map(|theirs| proven(theirs, outage, query)) {
+            passes.entry(*key).or_insert(now);
+        }
+    }
+    passes.retain(|key, _| outage.failed_checks.contains_key(key) && !outage.clients.contains_key(key));
+    passes
+}
+
 /// The services that this member cannot serve.
 #[derive(Clone, Debug, Default)]
 pub struct Outage {
@@ -75,6 +97,9 @@ pub struct Outage {
     /// The services that it cannot serve, and since when. A check that a peer passes after that time proves a backend
     /// alive.
     pub services: BTreeMap<ServiceKey, Instant>,
+    /// Those of `services` for which failed checks are the only evidence. Each undrained backend has failed one that began at this
+    /// time or later.
+    pub failed_checks: BTreeMap<ServiceKey, Instant>,
     /// Those of `services` whose replies do not reach the clients, each with a client to which the host has no route, if
     /// that is the cause.
     pub clients: BTreeMap<ServiceKey, Option<IpAddr>>,

@@ -14,6 +14,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use phalanx_flow::MemberId;
+use phalanx_forwarder::ServiceKey;
 use phalanx_membership::View;
 
 mod comparison;
@@ -53,6 +54,9 @@ pub struct Verdict {
     pub flows: DemotionState,
     /// The VIPs of which a peer serves more, each with that peer, and when it has last shown that.
     routes: BTreeMap<(IpAddr, MemberId), Instant>,
+    /// See [`comparison::first_passes`].
+    first_passes: BTreeMap<ServiceKey, Instant>,
+    awaited_checks: Vec<ServiceKey>,
     alarm: Option<isolation::Alarm>,
 }
 
@@ -61,15 +65,35 @@ impl Verdict {
     pub fn better_served(&self) -> impl Iterator<Item = (IpAddr, MemberId)> {
         self.routes.keys().copied()
     }
+
+    /// Lists the services for which a peer has just begun to report passed checks. The member's next checks decide whether it
+    /// steps aside.
+    pub fn awaited_checks(&self) -> impl Iterator<Item = ServiceKey> {
+        self.awaited_checks.iter().copied()
+    }
 }
 
 /// Judges a member. Call it several times per second, and when `peers` has the replies to a query.
 pub fn judge(now: Instant, own: &Evidence<'_>, peers: &Reports, last: &Verdict) -> Verdict {
     let alarm = isolation::alarm(now, &own.contact, last.alarm);
+    let first_passes = comparison::first_passes(now, own.outage, peers, &last.first_passes);
+    let is_unconfirmed = |key: &ServiceKey| {
+        first_passes
+            .get(key)
+            .zip(own.outage.failed_checks.get(key))
+            .is_some_and(|(passed, failed)| failed < passed)
+    };
+    let peers = &peers.without_passes(is_unconfirmed);
     Verdict {
+        awaited_checks: first_passes
+            .keys()
+            .filter(|key| !last.first_passes.contains_key(key))
+            .copied()
+            .collect(),
         isolation: isolation::isolation(now, &own.contact, alarm),
         flows: comparison::flows(now, own, peers, last.flows),
         routes: comparison::routes(now, own, peers, &last.routes),
+        first_passes,
         alarm,
     }
 }

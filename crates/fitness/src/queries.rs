@@ -39,9 +39,24 @@ pub struct Query {
 
 /// A query with its replies. The default has none.
 #[derive(Debug, Default)]
-pub struct Reports(Option<(Query, Replies<Serves>)>);
+pub struct Reports(pub(crate) Option<(Query, Replies<Serves>)>);
 
 impl Reports {
+    /// Returns the reports without the passed checks of the services that `is_left_out` selects.
+    pub(crate) fn without_passes(&self, is_left_out: impl Fn(&ServiceKey) -> bool) -> Self {
+        let mut reports = self.0.clone();
+        if let Some((query, replies)) = &mut reports {
+            for theirs in replies.iter_mut().filter_map(|(_, reply)| reply.as_mut().ok()) {
+                for (key, age) in query.services.iter().zip(&mut theirs.answered_ms) {
+                    if is_left_out(key) {
+                        *age = None;
+                    }
+                }
+            }
+        }
+        Self(reports)
+    }
+
     pub(crate) fn replies(&self) -> impl Iterator<Item = (&Query, MemberId, &Result<Serves, NoReply>)> {
         self.0
             .iter()

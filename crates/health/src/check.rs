@@ -14,15 +14,27 @@ use super::tls::{self, Application, Curves};
 use crate::{dns, exchange, grpc, http, mysql, postgres, response_check};
 use phalanx_config::{DnsQuery, HealthKind};
 
-/// Runs a check over the TCP connection that `connect` opens, all within `timeout`. `host` is the default Host header.
+/// The time limits of a check.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limits {
+    /// For the whole check.
+    pub(super) whole: Duration,
+    /// For its TCP handshake. A server's kernel completes that even while the server is too busy to reply.
+    pub(super) connect: Duration,
+}
+
+/// Runs a check over the TCP connection that `connect` opens. `host` is the default Host header.
 pub(super) async fn check<S: AsyncRead + AsyncWrite + Unpin, F: Future<Output = io::Result<S>>>(
     kind: &HealthKind,
     host: &str,
-    timeout: Duration,
+    limits: Limits,
     connect: impl Fn() -> F,
 ) -> Result<(), CheckFailure> {
-    let deadline = Instant::now() + timeout;
-    let connect = || async { connect().await.map_err(CheckFailure::of_connect) };
+    let deadline = Instant::now() + limits.whole;
+    let connect = || async {
+        let connected = tokio::time::timeout(limits.connect, connect()).await;
+        connected.map_err(|_| CheckFailure::Timeout(limits.connect))?.map_err(CheckFailure::of_connect)
+    };
     // The futures are boxed, so that TCP checks do not carry the state of TLS and HTTP.
     let steps = async {
         match kind {
@@ -70,7 +82,7 @@ pub(super) async fn check<S: AsyncRead + AsyncWrite + Unpin, F: Future<Output = 
         }
     };
     // The steps are polled before the timer, so an incomplete reply can be quoted at the same deadline.
-    tokio::time::timeout_at(deadline, steps).await.unwrap_or(Err(CheckFailure::Timeout(timeout)))
+    tokio::time::timeout_at(deadline, steps).await.unwrap_or(Err(CheckFailure::Timeout(limits.whole)))
 }
 
 /// Connects with TLS, and again with more curves if the server accepts none of the first offer.
@@ -183,18 +195,41 @@ mod tests {
         address
     }
 
+    const fn limited_to(timeout: Duration) -> Limits {
+        Limits { whole: timeout, connect: timeout }
+    }
+
+    #[tokio::test]
+    async fn connect_timeout_limits_only_the_handshake() {
+        let limits = Limits { whole: Duration::from_secs(20), connect: Duration::from_millis(50) };
+        let bad =
+            check(&http(), "h", limits, std::future::pending::<io::Result<TcpStream>>).await.unwrap_err();
+        assert_eq!(bad.to_string(), "no response within 50ms");
+
+        let (client, mut server) = tokio::io::duplex(1024);
+        let client = std::sync::Mutex::new(Some(client));
+        let respond_late = async {
+            tokio::time::sleep(limits.connect * 2).await;
+            server.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await.unwrap();
+        };
+        let kind = http();
+        let connect = || async { Ok(client.lock().unwrap().take().unwrap()) };
+        tokio::join!(check(&kind, "h", limits, connect), respond_late).0.unwrap();
+    }
+
     #[tokio::test]
     async fn https_sends_sni_accepts_any_name_and_never_resumes() {
         const LONG: Duration = Duration::from_secs(10);
         for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
             let address = tls_server(version).await;
             for _ in 0..2 {
-                check(&https("www.example.org:8443"), "h", LONG, || TcpStream::connect(address))
+                check(&https("www.example.org:8443"), "h", limited_to(LONG), || TcpStream::connect(address))
                     .await
                     .unwrap();
             }
-            let bad =
-                check(&https("192.0.2.1"), "h", LONG, || TcpStream::connect(address)).await.unwrap_err();
+            let bad = check(&https("192.0.2.1"), "h", limited_to(LONG), || TcpStream::connect(address))
+                .await
+                .unwrap_err();
             assert_eq!(bad.to_string(), "status 404 instead of 200");
         }
     }
@@ -202,7 +237,8 @@ mod tests {
     #[tokio::test]
     async fn https_fails_against_plain_http_server() {
         let address = server("HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n").await;
-        let bad = check(&https("www.example.org"), "h", TIMEOUT, || TcpStream::connect(address)).await;
+        let bad =
+            check(&https("www.example.org"), "h", limited_to(TIMEOUT), || TcpStream::connect(address)).await;
         let bad = bad.unwrap_err();
         assert!(matches!(bad, CheckFailure::Tls(_)) && bad.is_negative_reply(), "{bad}");
     }
@@ -210,19 +246,20 @@ mod tests {
     #[tokio::test]
     async fn tcp_check_passes_only_with_a_listener() {
         let address = server("").await;
-        check(&HealthKind::Tcp, "", TIMEOUT, || TcpStream::connect(address)).await.unwrap();
+        check(&HealthKind::Tcp, "", limited_to(TIMEOUT), || TcpStream::connect(address)).await.unwrap();
         let closed = phalanx_testkit::ClosedPort::reserve().unwrap();
-        let bad =
-            check(&HealthKind::Tcp, "", TIMEOUT, || TcpStream::connect(closed.address)).await.unwrap_err();
+        let bad = check(&HealthKind::Tcp, "", limited_to(TIMEOUT), || TcpStream::connect(closed.address))
+            .await
+            .unwrap_err();
         assert!(matches!(bad, CheckFailure::Connect(_)), "{bad}");
     }
 
     #[tokio::test]
     async fn http_check_requires_the_expected_status() {
         let address = server("HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\n").await;
-        check(&http(), "h", TIMEOUT, || TcpStream::connect(address)).await.unwrap();
+        check(&http(), "h", limited_to(TIMEOUT), || TcpStream::connect(address)).await.unwrap();
         let address = server("HTTP/1.1 503 Busy\r\ncontent-length: 0\r\n\r\n").await;
-        let bad = check(&http(), "h", TIMEOUT, || TcpStream::connect(address)).await.unwrap_err();
+        let bad = check(&http(), "h", limited_to(TIMEOUT), || TcpStream::connect(address)).await.unwrap_err();
         assert_eq!(bad.to_string(), "status 503 instead of 200");
     }
 
@@ -241,7 +278,7 @@ mod tests {
             };
             let kind = http();
             let connect = || std::future::ready(Ok(stream.take().unwrap()));
-            let (verdict, written) = tokio::join!(check(&kind, "h", TIMEOUT, connect), respond);
+            let (verdict, written) = tokio::join!(check(&kind, "h", limited_to(TIMEOUT), connect), respond);
             assert_eq!(verdict.is_ok(), passes);
             written.expect("the check has not closed the connection");
         }
@@ -250,7 +287,9 @@ mod tests {
     #[tokio::test]
     async fn endless_body_does_not_fail_a_check_with_a_short_timeout() {
         let address = server("HTTP/1.1 200 OK\r\ncontent-length: 900\r\n\r\n").await;
-        check(&http(), "h", Duration::from_millis(150), || TcpStream::connect(address)).await.unwrap();
+        check(&http(), "h", limited_to(Duration::from_millis(150)), || TcpStream::connect(address))
+            .await
+            .unwrap();
     }
 
     #[tokio::test]
@@ -265,7 +304,9 @@ mod tests {
                 expect,
             };
             let address = server(response).await;
-            check(&kind, "h", TIMEOUT, || TcpStream::connect(address)).await.map_err(|bad| bad.to_string())
+            check(&kind, "h", limited_to(TIMEOUT), || TcpStream::connect(address))
+                .await
+                .map_err(|bad| bad.to_string())
         };
         let unfinished = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nre\r\n3\r\nady\r\n";
         assert_eq!(check(unfinished, "ready").await, Ok(()));
@@ -277,8 +318,8 @@ mod tests {
     #[tokio::test]
     async fn silent_server_passes_tcp_and_fails_http() {
         let address = server("").await;
-        check(&HealthKind::Tcp, "", TIMEOUT, || TcpStream::connect(address)).await.unwrap();
-        let bad = check(&http(), "h", TIMEOUT, || TcpStream::connect(address)).await.unwrap_err();
+        check(&HealthKind::Tcp, "", limited_to(TIMEOUT), || TcpStream::connect(address)).await.unwrap();
+        let bad = check(&http(), "h", limited_to(TIMEOUT), || TcpStream::connect(address)).await.unwrap_err();
         assert_eq!(bad.to_string(), "no response within 300ms");
     }
 
@@ -291,7 +332,8 @@ mod tests {
             [("", "no response within 300ms"), ("-ERR", "reply lacks \"+PONG\" (4 bytes: \"-ERR\")")]
         {
             let address = server(response).await;
-            let bad = check(&kind, "", TIMEOUT, || TcpStream::connect(address)).await.unwrap_err();
+            let bad =
+                check(&kind, "", limited_to(TIMEOUT), || TcpStream::connect(address)).await.unwrap_err();
             assert_eq!(bad.to_string(), reason);
         }
     }
@@ -299,7 +341,7 @@ mod tests {
     #[tokio::test]
     async fn non_http_reply_fails_http_check() {
         let address = server("SSH-2.0-x\r\n").await;
-        let bad = check(&http(), "h", TIMEOUT, || TcpStream::connect(address)).await.unwrap_err();
+        let bad = check(&http(), "h", limited_to(TIMEOUT), || TcpStream::connect(address)).await.unwrap_err();
         assert!(matches!(bad, CheckFailure::Http(_)), "{bad}");
     }
 
@@ -307,15 +349,16 @@ mod tests {
     async fn local_error_is_not_blamed_on_the_backend() {
         let out_of_descriptors =
             || std::future::ready(Err::<TcpStream, _>(io::Error::from_raw_os_error(libc::EMFILE)));
-        let bad = check(&HealthKind::Tcp, "", TIMEOUT, out_of_descriptors).await.unwrap_err();
+        let bad = check(&HealthKind::Tcp, "", limited_to(TIMEOUT), out_of_descriptors).await.unwrap_err();
         assert!(matches!(bad, CheckFailure::Local(_)), "{bad}");
     }
 
     #[tokio::test]
     async fn pending_connection_times_out() {
-        let bad = check(&HealthKind::Tcp, "", TIMEOUT, std::future::pending::<io::Result<TcpStream>>)
-            .await
-            .unwrap_err();
+        let bad =
+            check(&HealthKind::Tcp, "", limited_to(TIMEOUT), std::future::pending::<io::Result<TcpStream>>)
+                .await
+                .unwrap_err();
         assert!(matches!(bad, CheckFailure::Timeout(_)), "{bad}");
     }
 }

@@ -88,6 +88,10 @@ pub(super) enum IcmpError {
 impl CheckFailure {
     /// Classifies the error of a connection attempt or a UDP exchange.
     pub(super) fn of_connect(error: io::Error) -> Self {
+        // Linux reports ICMPv6's "administratively prohibited" as EACCES (`icmpv6_err_convert` in net/ipv6/icmp.c).
+        if error.raw_os_error() == Some(libc::EACCES) {
+            return Self::Connect(error);
+        }
         local_error::cause(&error).map_or(Self::Connect(error), Self::Local)
     }
 

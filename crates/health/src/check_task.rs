@@ -11,7 +11,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::check::{check, check_over_udp, within};
+use super::check::{Limits, check, check_over_udp, within};
 use super::check_failure::CheckFailure;
 use super::local_error::LocalErrorReporter;
 use super::lock;
@@ -40,6 +40,9 @@ pub(crate) struct Subscribers {
     list: Mutex<Vec<Subscriber>>,
     joined: Notify,
     requested: Notify,
+    restarted: Notify,
+    /// After a restart, the next check begins within this time.
+    restart_within: Mutex<Duration>,
 }
 
 impl Subscribers {
@@ -58,6 +61,12 @@ impl Subscribers {
     /// less than an interval ago.
     pub(crate) fn request_check(&self) {
         self.requested.notify_waiters();
+    }
+
+    /// Abandons a running check, and has the next one begin at a random time `within`.
+    pub(crate) fn restart(&self, within: Duration) {
+        *lock(&self.restart_within) = within;
+        self.restarted.notify_one();
     }
 }
 
@@ -96,6 +105,10 @@ impl<N: Network> Task<N> {
                     diagnosis = None;
                     continue;
                 }
+                () = self.subscribers.restarted.notified() => {
+                    next = first(*lock(&self.subscribers.restart_within));
+                    continue;
+                }
                 () = tokio::time::sleep_until(next) => {}
                 () = self.subscribers.requested.notified() => {
                     // Requests must not shorten the time that `fall` failures take.
@@ -112,6 +125,11 @@ impl<N: Network> Task<N> {
             let checked = tokio::select! {
                 checked = Box::pin(self.check_once(began, &mut silence)) => checked,
                 () = self.cannot_send_after(next_hop_waits.next()) => None,
+                // The check may be waiting for a SYN that was lost while the member was cut off.
+                () = self.subscribers.restarted.notified() => {
+                    next = first(*lock(&self.subscribers.restart_within));
+                    None
+                }
             };
             let Some((result, symptom)) = checked else { continue };
             next_hop_waits.by_ref().for_each(drop);
@@ -188,7 +206,7 @@ impl<N: Network> Task<N> {
         began: Instant,
         silence: &mut Silence,
     ) -> Option<(Result<(), CheckFailure>, Option<Symptom>)> {
-        let CheckKey { socket, target, kind, timeout, .. } = &*self.key;
+        let CheckKey { socket, target, kind, timeout, connect_timeout, .. } = &*self.key;
         *lock(&self.send_error) = None;
         let explained = |bad: CheckFailure| bad.explained(lock(&self.send_error).take());
         let host = match kind {
@@ -221,7 +239,11 @@ impl<N: Network> Task<N> {
         let connected = AtomicBool::new(false);
         let connect =
             || async { self.network.connect().await.inspect(|_| connected.store(true, Ordering::Relaxed)) };
-        let Err(bad) = check(kind, &host, *timeout, connect).await else { return Some((Ok(()), None)) };
+        let Err(bad) =
+            check(kind, &host, Limits { whole: *timeout, connect: *connect_timeout }, connect).await
+        else {
+            return Some((Ok(()), None));
+        };
         let bad = explained(bad);
         let (bad, symptom) = match (connected.into_inner(), bad) {
             // The firewall tracks the kernel's connections, and there is no second address to compare with.

@@ -105,8 +105,7 @@ impl HealthDriver {
         }
         let keys = || plan.checks.iter().map(|(key, _)| key.as_ref());
         self.schedule.set_checks(keys());
-        let all_at_once = keys().map(CheckKey::cost).sum::<Duration>() * FIRST_ROUND_SLOWDOWN;
-        let first_within = if plan.is_urgent { all_at_once } else { FIRST_CHECK_WITHIN };
+        let first_within = if plan.is_urgent { first_round(keys()) } else { FIRST_CHECK_WITHIN };
         // The checks that remain in `earlier` stop when it is dropped.
         let mut earlier = std::mem::take(&mut self.running);
         for (key, subscribers) in plan.checks {
@@ -125,6 +124,14 @@ impl HealthDriver {
     pub fn check_now(&self, key: &CheckKey) {
         if let Some(running) = self.running.get(key) {
             running.subscribers.request_check();
+        }
+    }
+
+    /// Abandons all running checks, and begins each again as soon as the thread can.
+    pub fn restart(&self) {
+        let all_at_once = first_round(self.running.keys().map(Arc::as_ref));
+        for (key, running) in &self.running {
+            running.subscribers.restart(all_at_once.min(key.interval));
         }
     }
 
@@ -178,6 +185,11 @@ impl HealthDriver {
             send_error,
         }
     }
+}
+
+/// Returns the time over which a round of all checks is spread.
+fn first_round<'a>(checks: impl Iterator<Item = &'a CheckKey>) -> Duration {
+    checks.map(CheckKey::cost).sum::<Duration>() * FIRST_ROUND_SLOWDOWN
 }
 
 impl std::fmt::Debug for HealthDriver {

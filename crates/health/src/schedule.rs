@@ -56,7 +56,7 @@ impl Schedule {
 
     fn step(&self, check: &CheckKey) -> Duration {
         let longest = (check.interval.min(check.retry_interval) / STEPS_PER_INTERVAL)
-            .min(check.timeout / STEPS_PER_TIMEOUT);
+            .min(check.connect_timeout / STEPS_PER_TIMEOUT);
         let ms = self.batch_ms.load(Ordering::Relaxed).min(longest.as_millis() as u64);
         Duration::from_millis(1 << ms.max(1).ilog2())
     }
@@ -83,6 +83,7 @@ mod tests {
             interval,
             retry_interval: interval,
             timeout,
+            connect_timeout: timeout,
             ..service.check_key(&service.backends[0]).unwrap()
         }
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use phalanx_admin::{BlockOrder, LeaveOrder, Order, Refusal};
 use phalanx_advertise::Advertisements;
-use phalanx_config::{BackendSpec, Config, OnMembers, OnMove, OnRecovery, ServiceSpec};
+use phalanx_config::{BackendSpec, Config, OnRecovery, ServiceSpec};
 use phalanx_control::overrides::{
     Cause, OverrideExchange, OverrideRequest, OverrideValue, Overrides, Subject,
 };

@@ -18,9 +18,11 @@ use phalanx_forwarder::ServiceKey;
 pub use self::diagnosis::{OwnAddress, Symptom, silent_vip_causes};
 pub use self::reported::Report;
 use self::reported::{Reported, Server};
+pub(crate) use self::results::Latest;
 pub use self::results::{BackendCheck, Checked, HealthChange, HealthStatusHandle, Outcome, Subscriber};
 pub use self::state_machine::Health;
-use self::state_machine::{Event, Thresholds, Tracker};
+pub(crate) use self::state_machine::Tracker;
+use self::state_machine::{Event, Thresholds};
 
 /// Identifies a backend of a service. The service's name is not part of it.
 type TargetId = (ServiceKey, BackendId);
@@ -172,6 +174,30 @@ impl Checks {
             }
         }
         changes
+    }
+
+    /// Returns what this member's own latest check of a backend has shown.
+    pub(crate) fn latest(&self, service: ServiceKey, backend: BackendId) -> Option<Latest> {
+        self.tracked.get(&(service, backend)).map(|tracked| lock(&tracked.status).latest())
+    }
+
+    /// Returns true if a backend is no longer unhealthy here, or has at least passed its latest check.
+    pub(crate) fn has_recovered(&self, service: ServiceKey, backend: BackendId) -> bool {
+        let id = (service, backend);
+        if self.reported.report(&id).is_some() && self.servers.contains(&id) {
+            return !self.confirms(service, backend, Health::Unhealthy);
+        }
+        self.tracked.get(&id).is_none_or(|tracked| {
+            let status = lock(&tracked.status);
+            status.health() != Health::Unhealthy || status.failing_since.is_none()
+        })
+    }
+
+    /// Lets each backend's next reply decide its health.
+    pub(crate) fn doubt(&self) {
+        for status in &self.ordered {
+            lock(status).doubt();
+        }
     }
 
     /// Returns the health of each checked backend. Of two entries for one backend, the later one applies.

@@ -4,11 +4,20 @@ pub(crate) mod manual_recovery;
 pub(crate) mod provisional;
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use phalanx_control::overrides::{Cause, OverrideExchange, OverrideRequest, Subject};
+use phalanx_control::overrides::{Cause, OverrideExchange, OverrideRequest, OverrideValue, Subject};
+use phalanx_fitness::Isolation;
+use phalanx_flow::MemberId;
 use phalanx_membership::Release;
 
-use crate::{Context, Output, Verdicts};
+use self::manual_recovery::{Failed, Siblings, siblings};
+use self::provisional::request;
+use crate::votes::Tally;
+use crate::{Context, Finding, ServiceBackend, Verdicts};
+
+/// A member whose checks alone have failed has stepped aside within this time after its next check.
+const STEPS_ASIDE_WITHIN: Duration = Duration::from_secs(5);
 
 impl Verdicts {
     /// Sets and shares the drains of backends whose handshakes fail.
@@ -34,6 +43,81 @@ impl Verdicts {
         if review.needs_witness {
             context.overrides.share();
         }
+        self.set_doubt(self.doubt.with_overrides());
+    }
+
+    /// Iterates over the backends that this member votes to drain.
+    pub(crate) fn drain_claims(&self) -> impl Iterator<Item = (&ServiceBackend, &Failed)> {
+        self.manual_recovery.failed().filter(|((key, _), failed)| {
+            let service = &self.services.served[failed.service];
+            !self.checks.has_recovered(*key, service.backend_id(&service.backends[failed.backend]))
+        })
+    }
+
+    /// Drains the failed backends on which the members of all sites agree.
+    pub(crate) fn decide_drains(&mut self, context: &mut Context<'_>) {
+        // A drain spreads when a member that was cut off returns.
+        if self.doubt.is_in_doubt() || self.isolation == Isolation::Unsure {
+            return;
+        }
+        let claims: Vec<(ServiceBackend, Failed)> =
+            self.drain_claims().map(|(backend, failed)| (*backend, *failed)).collect();
+        for (backend, failed) in claims {
+            let tally = self.votes.tally(context.now, &backend, self.all_members());
+            let is_member_missing = tally != Tally::Unanimous || !self.peers.lost.is_empty();
+            let is_due = match siblings(&self.services.served[failed.service], failed.backend, &self.checks) {
+                Siblings::OutlivedIt => tally.is_agreed(),
+                Siblings::Absent => !is_member_missing,
+                Siblings::NotYet => false,
+            };
+            if is_due {
+                self.manual_recovery.handle_drained(&backend);
+                let drain = request(&backend, OverrideValue::Drain, Cause::Failure.author());
+                self.drain(context, Cause::Failure, vec![drain], is_member_missing);
+            }
+        }
+    }
+
+    /// Clears the provisional drains that only a cut has caused, once no member that checks the backend finds it unhealthy.
+    pub(crate) fn clear_drains(&mut self, context: &mut Context<'_>, drained_by_cut: Vec<ServiceBackend>) {
+        let mut cleared = Vec::new();
+        for backend in drained_by_cut {
+            let Some(service) = self.services.served.iter().find(|service| service.key() == backend.0) else {
+                continue;
+            };
+            let voters =
+                self.peers.cluster.members.iter().filter(|member| service.is_at(&member.metadata.site));
+            let voters = voters.filter(|member| !member.is_unresponsive()).map(|member| member.id);
+            if self.votes.tally(context.now, &backend, voters) == Tally::Unanimous {
+                cleared.push(request(&backend, OverrideValue::File, Cause::Failure.provisional_author()));
+            }
+        }
+        context.overrides.set_yielding(context.now, self.local, cleared);
+    }
+
+    /// Finds the failovers that a peer's objection has blocked for so long that this member evidently cannot step aside.
+    pub(crate) fn blocked_failovers(&self, now: Instant) -> Vec<Finding> {
+        if self.peers.view.get(self.local).is_none_or(|own| own.metadata.weight == 0) {
+            return Vec::new();
+        }
+        let mut findings = Vec::new();
+        for (backend, failed) in self.drain_claims() {
+            let service = &self.services.served[failed.service];
+            let Some(check) = service.health_of(&service.backends[failed.backend]) else { continue };
+            let has_lasted = failed
+                .is_awaited_since
+                .is_some_and(|since| now >= since + check.interval + check.timeout + STEPS_ASIDE_WITHIN);
+            if has_lasted
+                && let Tally::Objection(objector) = self.votes.tally(now, backend, self.all_members())
+            {
+                findings.push(Finding::FailoverBlocked { backend: *backend, objector });
+            }
+        }
+        findings
+    }
+
+    fn all_members(&self) -> impl Iterator<Item = MemberId> {
+        self.peers.cluster.members.iter().map(|member| member.id)
     }
 
     /// Sets and shares drains. They are provisional if a member had no part in the verdict.
@@ -59,7 +143,7 @@ impl Verdicts {
         context.overrides.share();
     }
 
-    /// Notes the absent peers, makes drains firm, and updates the disputes.
+    /// Notes the absent peers, makes drains firm, and ends the settled disputes.
     pub(crate) fn watch_drains(&mut self, context: &mut Context<'_>) {
         let members = &self.peers.cluster.members;
         let responsive =
@@ -74,13 +158,9 @@ impl Verdicts {
         );
 
         let overrides = context.overrides.overrides();
-        let checks = |service, backend| self.checks.own_result(service, backend).as_ref().map(Into::into);
-        let failovers = self.provisional.poll_failovers(context.now, overrides, checks, context.traffic);
-        self.disputes = self.provisional.poll_disputed(overrides);
-        for primary in failovers.replaced {
-            self.resets.manual_recovery.handle_replaced(primary);
-            self.outputs.push_back(Output::Reselect);
-        }
-        self.drain(context, Cause::Failure, failovers.drains, false);
+        let checks = |service, backend| self.checks.own_result(service, backend);
+        let firm = self.provisional.poll_firm_drains(context.now, overrides, checks, context.traffic);
+        self.provisional.settle_disputes(overrides);
+        self.drain(context, Cause::Failure, firm, false);
     }
 }

@@ -10,7 +10,7 @@ use phalanx_control::overrides::OverrideExchange;
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::{ServiceKey, Totals};
-use phalanx_membership::{ClusterView, View};
+use phalanx_membership::{ClusterView, MemberView, View};
 
 /// The time of an input, and the state that the verdicts share with the rest of the member.
 pub struct Context<'a> {
@@ -91,9 +91,21 @@ impl Peers {
         sites.into_iter().cloned().collect()
     }
 
-    /// Returns true if another member shares this one's row table, or did until it failed.
-    pub(crate) fn has_site_peers(&self) -> bool {
-        self.view.members.len() > 1 || self.lost.values().any(|member| !member.is_remote)
+    /// Iterates over the members that decide on resets together, including this one. They are those that share its row table,
+    /// so that no site depends on the WAN. A site's only member has no such witness, and asks the other sites instead.
+    pub(crate) fn reset_voters(&self) -> impl Iterator<Item = &MemberView> {
+        if self.is_alone_at_site() { self.cluster.members.iter() } else { self.view.members.iter() }
+    }
+
+    /// Returns true if one of the [`Self::reset_voters`] is suspected, or has been lost.
+    pub(crate) fn misses_reset_voter(&self) -> bool {
+        self.reset_voters().any(|member| member.liveness != Liveness::Alive)
+            || self.lost.values().any(|member| !member.is_remote || self.is_alone_at_site())
+    }
+
+    /// Returns true if no other member shares this one's row table, or did until it failed.
+    pub(crate) fn is_alone_at_site(&self) -> bool {
+        self.view.members.len() <= 1 && self.lost.values().all(|member| member.is_remote)
     }
 }
 

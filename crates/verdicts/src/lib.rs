@@ -8,24 +8,25 @@
 //! ```
 //! [`Verdicts`] has the whole loop. The daemon and the simulator only pass its inputs and outputs.
 
-mod agreement;
 mod checks;
+mod doubt;
 mod drains;
 mod inputs;
 mod outage;
 mod resets;
 mod selection;
 mod verdicts;
+mod votes;
 
-pub use agreement::{ServiceBackend, Vote};
 pub use checks::{
     BackendCheck, CheckPlan, Checked, Checks, Health, HealthChange, HealthStatusHandle, Outcome, OwnAddress,
     Report, Subscriber, Symptom, silent_vip_causes,
 };
-pub use drains::provisional::{Dispute, needs_every_choice, route};
+pub use drains::provisional::{needs_every_choice, route};
 pub use inputs::{Context, LostMember, Paths, Peers, Services};
 pub use selection::{Fallback, HealthTable, Selection, Usable, expected_failures, prefers_site};
-pub use verdicts::{Output, Question, Verdicts};
+pub use verdicts::{Finding, Output, Verdicts};
+pub use votes::{ServiceBackend, Vote};
 
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,6 @@
 //! Tells [`phalanx_fitness`] which services this member cannot serve, and what it hears from the backends.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -27,7 +27,7 @@ impl Verdicts {
         } else {
             HashMap::new()
         };
-        let mut unserved = BTreeMap::new();
+        let mut outage = Outage::default();
         let mut serves_any = self.services.served.iter().any(|service| service.on_members.is_some());
         for service in self.services.reached_from_here() {
             let key = service.key();
@@ -43,12 +43,22 @@ impl Verdicts {
                 || health.uses_spares(key) && service.has_regular_backend();
             if has_no_route || fails_checks {
                 let failing_since = checks.get(&key).and_then(|check| check.failing_since);
-                unserved.insert(key, unrouted_since().flatten().chain(failing_since).max().unwrap_or(now));
+                let since = unrouted_since().flatten().chain(failing_since).max().unwrap_or(now);
+                outage.services.insert(key, since);
+                if !has_no_route {
+                    let results = undrained()
+                        .filter_map(|backend| self.checks.own_result(key, service.backend_id(backend)));
+                    // A backend that has passed its latest check is about to end the outage.
+                    let failures =
+                        results.map(|check| check.failing_since.and(check.last_failure_at).unwrap_or(since));
+                    outage.failed_checks.extend(failures.min().map(|oldest| (key, oldest)));
+                }
             } else {
                 serves_any = true;
             }
         }
-        Outage { all: !serves_any && !unserved.is_empty(), services: unserved, ..Outage::default() }
+        outage.all = !serves_any && !outage.services.is_empty();
+        outage
     }
 
     /// Returns a function that gives a service's value for [`Serves::answered_ms`](phalanx_fitness::Serves::answered_ms).
@@ -87,6 +97,8 @@ impl Verdicts {
         contact: &mut Contact,
         own_servers: impl FnOnce() -> BTreeSet<IpAddr>,
     ) -> BTreeSet<IpAddr> {
+        // The core knows only the members of its own site.
+        contact.misses_members |= self.peers.is_alone_at_site() && self.peers.misses_reset_voter();
         if contact.silences == Silences::default()
             && self.unrouted.is_empty()
             && !contact.misses_members
@@ -110,15 +122,19 @@ impl Verdicts {
     }
 }
 
-/// Combines the check results of each service's [`first_choice`].
+/// Combines the check results of the undrained backends in each service's [`first_choice`].
 fn checks_by_service(services: &[ServiceSpec], checks: &Checks) -> HashMap<ServiceKey, ServiceChecks> {
-    let mut spares = HashSet::new();
-    for service in services.iter().filter(|service| service.has_regular_backend()) {
-        let own = service.backends.iter().filter(|backend| backend.spare);
-        spares.extend(own.map(|backend| (service.key(), service.backend_id(backend))));
+    let mut left_out = HashSet::new();
+    for service in services {
+        let has_regular = service.has_regular_backend();
+        let others = service
+            .backends
+            .iter()
+            .filter(|backend| backend.spare && has_regular || backend.effective_weight() == 0);
+        left_out.extend(others.map(|backend| (service.key(), service.backend_id(backend))));
     }
     let mut statuses = checks.statuses();
-    statuses.retain(|status| !spares.contains(&(status.service, status.backend)));
+    statuses.retain(|status| !left_out.contains(&(status.service, status.backend)));
     combine(&statuses)
 }
 

@@ -1,151 +1,186 @@
-//! Finds the backends whose flows are evicted, and those that stay drained after a failure. The other members are asked
-//! before TCP connections are reset or a backend is drained: see [`ResetAgreement`].
+//! Decides which backends lose their flows. A UDP flow moves at once, but TCP connections are reset only if the members that
+//! share this one's rows agree.
 
 pub(crate) mod eviction;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use phalanx_config::{Protocol, ServiceSpec};
+use phalanx_config::{BackendSpec, Protocol, ServiceSpec};
 use phalanx_control::FailedBackends;
-use phalanx_control::overrides::{OverrideRequest, Overrides};
-use phalanx_control::peer_replies::Replies;
-use phalanx_flow::MemberId;
-use phalanx_forwarder::{BackendKey, ServiceKey};
+use phalanx_control::overrides::Overrides;
+use phalanx_control::peer_replies::live_peers;
+use phalanx_fitness::Isolation;
+use phalanx_flow::member::Liveness;
+use phalanx_flow::{BackendId, MemberId};
+use phalanx_forwarder::BackendKey;
 
 use self::eviction::{Evidence, Ground, overdue};
-use crate::agreement::{LoneDecision, ResetAgreement, ServiceBackend, Vote};
-use crate::drains::manual_recovery::ManualRecovery;
-use crate::{BackendCheck, HealthTable};
+use crate::votes::PATIENCE;
+use crate::{ServiceBackend, Verdicts};
 
-/// The members' agreement on the backends that this member finds unhealthy.
+/// The backends whose TCP connections this member would reset.
 #[derive(Default)]
 pub(crate) struct Resets {
-    /// The agreement on resets, among the members that share this one's rows.
-    agreement: ResetAgreement,
-    /// The agreement on drains, among the members of all sites, because a drain applies to them all.
-    pub(crate) drain_agreement: ResetAgreement,
-    /// The backends whose connections this member would reset.
-    to_reset: BTreeMap<ServiceBackend, Ground>,
+    /// For each service, the backends whose flows it would evict.
+    evictable: Vec<Vec<(BackendId, Ground)>>,
+    /// Those of the TCP services.
+    candidates: BTreeMap<ServiceBackend, Candidate>,
     /// The failed members whose machines are dead.
     pub(crate) dead_machines: BTreeSet<MemberId>,
-    pub(crate) manual_recovery: ManualRecovery,
 }
 
-impl Resets {
-    /// Returns the backends to ask all live peers about, if a query is due.
-    pub(crate) fn poll_query(&mut self, now: Instant) -> Option<Vec<ServiceBackend>> {
-        self.agreement.poll_query(now)
-    }
+struct Candidate {
+    /// The position of its service.
+    service: usize,
+    id: BackendId,
+    ground: Ground,
+    /// A member without peers has had no reason to suspect its own link since this time.
+    trusts_link_since: Instant,
+    is_agreed: bool,
+}
 
-    /// See [`ResetAgreement::handle_new_voter`].
-    pub(crate) fn handle_new_voter(&mut self, now: Instant) -> bool {
-        self.agreement.handle_new_voter(now)
-    }
-
-    /// Handles the replies to a query. Returns true if an agreement began or ended.
-    pub(crate) fn handle_votes(
-        &mut self,
-        now: Instant,
-        replies: &Replies<Vec<Vote>>,
-        names: &Overrides,
-    ) -> bool {
-        let changed = self.agreement.handle_replies(now, replies);
-        self.log_changes(&changed, names, replies.is_empty());
-        !changed.is_empty()
-    }
-
-    /// See [`ResetAgreement::handle_lost_voters`]. Returns true if an agreement began or ended.
-    pub(crate) fn handle_lost_voters(
-        &mut self,
-        now: Instant,
-        services: &[ServiceSpec],
-        decide: impl Fn(&ServiceSpec) -> LoneDecision,
-        names: &Overrides,
-    ) -> bool {
-        let queried: BTreeSet<ServiceKey> = self.to_reset.keys().map(|(key, _)| *key).collect();
-        let queried = services.iter().filter(|service| queried.contains(&service.key()));
-        let decisions: BTreeMap<_, _> = queried.map(|service| (service.key(), decide(service))).collect();
-        let decision =
-            |(key, _): &ServiceBackend| decisions.get(key).copied().unwrap_or(LoneDecision::NotYet);
-        let changed = self.agreement.handle_lost_voters(now, decision);
-        self.log_changes(&changed, names, true);
-        !changed.is_empty()
-    }
-
-    fn log_changes(&self, changed: &[ServiceBackend], names: &Overrides, is_alone: bool) {
-        for backend @ (key, address) in changed {
-            let Some(ground) = self.to_reset.get(backend) else { continue };
-            let service = names.service_name(*key);
-            if *ground == Ground::Standby {
-                if self.agreement.is_agreed(backend) {
-                    tracing::info!(service, backend = %address, "server is on standby; resetting any connections that it has");
-                }
-            } else if is_alone && self.agreement.is_agreed(backend) {
-                tracing::info!(service, backend = %address, "backend is unhealthy, and no other member can be asked; resetting its connections");
-            } else if is_alone {
-                tracing::info!(service, backend = %address, "this member may be cut off; keeping the unhealthy backend's connections");
-            } else if self.agreement.is_agreed(backend) {
-                tracing::info!(service, backend = %address, "members agree that backend is unhealthy; resetting its connections");
-            } else {
-                tracing::info!(service, backend = %address, "members disagree that backend is unhealthy; keeping its connections");
+impl Verdicts {
+    /// Finds the backends whose flows this member would evict, by the health in force.
+    pub(crate) fn find_evictable(&mut self, now: Instant, overrides: &Overrides) {
+        let evidence = self.evidence(now, overrides);
+        let evictable: Vec<_> =
+            self.services.served.iter().map(|service| evidence.evictable(service)).collect();
+        let earlier = std::mem::take(&mut self.resets.candidates);
+        for (index, service) in
+            self.services.served.iter().enumerate().filter(|(_, service)| service.protocol == Protocol::Tcp)
+        {
+            for &(id, ground) in &evictable[index] {
+                let backend = (service.key(), BackendKey::of(&id));
+                let known = earlier.get(&backend);
+                let candidate = Candidate {
+                    service: index,
+                    id,
+                    ground,
+                    trusts_link_since: known.map_or(now, |known| known.trusts_link_since),
+                    is_agreed: known.is_some_and(|known| known.is_agreed),
+                };
+                self.resets.candidates.insert(backend, candidate);
             }
         }
+        self.resets.evictable = evictable;
     }
 
-    /// Returns the drains of the failed backends on which the members agree.
-    pub(crate) fn poll_drains(
-        &mut self,
-        is_member_missing: bool,
-        checks: impl FnOnce() -> Vec<BackendCheck>,
-    ) -> Vec<OverrideRequest> {
-        let is_agreed = |backend: &ServiceBackend| self.drain_agreement.is_agreed(backend);
-        self.manual_recovery
-            .poll_drains(is_agreed, is_member_missing, || checks().iter().map(Into::into).collect())
-    }
-
-    /// Takes this member's own results, which follow `before`, and returns each service's failed backends. Flows are evicted
-    /// from those whose drain deadline has passed, and from the evictable ones. TCP connections are reset only if the other
-    /// members agree.
-    pub(crate) fn update(
-        &mut self,
-        now: Instant,
-        services: &[ServiceSpec],
-        before: &HealthTable,
-        health: &HealthTable,
-        overrides: &Overrides,
-    ) -> Vec<FailedBackends> {
-        let evidence = Evidence { now, health, overrides, dead_machines: &self.dead_machines };
-        let evictable: Vec<_> =
-            services.iter().map(|service| (service, evidence.evictable(service))).collect();
-        let tcp = evictable.iter().filter(|(service, _)| service.protocol == Protocol::Tcp);
-        let to_reset = tcp.flat_map(|(service, backends)| {
-            backends.iter().map(|(id, ground)| ((service.key(), BackendKey::of(id)), *ground))
+    /// Iterates over the backends whose connections this member votes to reset.
+    pub(crate) fn reset_claims(&self) -> impl Iterator<Item = ServiceBackend> {
+        let claims = self.resets.candidates.iter().filter(|((service, _), candidate)| {
+            candidate.ground == Ground::Standby || !self.checks.has_recovered(*service, candidate.id)
         });
-        self.to_reset = to_reset.collect();
-        self.manual_recovery.update(now, services, before, health, overrides);
-        self.agreement.handle_unhealthy(now, self.to_reset.keys().copied().collect());
-        self.drain_agreement.handle_unhealthy(now, self.manual_recovery.failed().clone());
-        let failed = |(service, backends): (&ServiceSpec, Vec<_>)| {
-            let mut evicted = overdue(now, service, overrides);
-            let mut unprobed = Vec::new();
-            for (id, ground) in backends {
-                let is_agreed = self.agreement.is_agreed(&(service.key(), BackendKey::of(&id)));
-                if (is_agreed || service.protocol == Protocol::Udp) && !evicted.contains(&id) {
-                    evicted.push(id);
-                    if ground == Ground::Silence {
-                        unprobed.push(id);
-                    }
+        claims.map(|(backend, _)| *backend)
+    }
+
+    /// Counts the votes on the resets. Returns true if an agreement has begun or ended.
+    pub(crate) fn decide_resets(&mut self, now: Instant, names: &Overrides) -> bool {
+        if self.resets.candidates.is_empty() {
+            return false;
+        }
+        let is_alone = self
+            .peers
+            .reset_voters()
+            .all(|member| member.id == self.local || member.liveness != Liveness::Alive);
+        let mut candidates = std::mem::take(&mut self.resets.candidates);
+        let mut has_changed = false;
+        for (backend, candidate) in &mut candidates {
+            let service = &self.services.served[candidate.service];
+            let is_agreed = if service.on_members.is_some() {
+                // The loss of a peer is the very failure after which these clients must reconnect, so none is awaited.
+                self.votes.tally(now, backend, live_peers(&self.peers.view, self.local)).is_agreed()
+            } else {
+                let has_lost_peers = is_alone && self.peers.misses_reset_voter();
+                if has_lost_peers && self.suspects_own_link(service) {
+                    candidate.trusts_link_since = now;
+                }
+                // When a link returns, clients' packets can arrive before any peer does.
+                let has_waited = !has_lost_peers || now >= candidate.trusts_link_since + PATIENCE;
+                let voters = self.peers.reset_voters().map(|member| member.id);
+                has_waited && !self.doubt.is_in_doubt() && self.votes.tally(now, backend, voters).is_agreed()
+            };
+            if std::mem::replace(&mut candidate.is_agreed, is_agreed) != is_agreed {
+                has_changed = true;
+                let is_recovering =
+                    self.checks.has_recovered(backend.0, candidate.id) && candidate.ground != Ground::Standby;
+                if !is_recovering {
+                    log_change(names, backend, candidate, is_alone);
                 }
             }
-            let ids = service.backends.iter().map(|backend| service.backend_id(backend));
-            FailedBackends {
-                unhealthy: ids.filter(|id| health.is_unhealthy(service.key(), *id)).collect(),
-                evicted,
-                unprobed,
-                unpinned: Vec::new(),
+        }
+        self.resets.candidates = candidates;
+        has_changed
+    }
+
+    /// Returns each service's failed backends. Flows are evicted from those whose drain deadline has passed, and from the
+    /// evictable ones.
+    pub(crate) fn failed_backends(&self, now: Instant, overrides: &Overrides) -> Vec<FailedBackends> {
+        let services = self.services.served.iter().zip(&self.resets.evictable);
+        services
+            .map(|(service, evictable)| self.failed_backends_of(now, service, evictable, overrides))
+            .collect()
+    }
+
+    fn failed_backends_of(
+        &self,
+        now: Instant,
+        service: &ServiceSpec,
+        evictable: &[(BackendId, Ground)],
+        overrides: &Overrides,
+    ) -> FailedBackends {
+        let mut evicted = overdue(now, service, overrides);
+        let mut unprobed = Vec::new();
+        for &(id, ground) in evictable {
+            let candidate = self.resets.candidates.get(&(service.key(), BackendKey::of(&id)));
+            let is_agreed =
+                service.protocol == Protocol::Udp || candidate.is_some_and(|candidate| candidate.is_agreed);
+            if is_agreed && !evicted.contains(&id) {
+                evicted.push(id);
+                if ground == Ground::Silence {
+                    unprobed.push(id);
+                }
             }
+        }
+        let ids = service.backends.iter().map(|backend| service.backend_id(backend));
+        let unhealthy = ids.filter(|id| self.health().is_unhealthy(service.key(), *id)).collect();
+        FailedBackends { unhealthy, evicted, unprobed, unpinned: Vec::new() }
+    }
+
+    pub(crate) fn evidence<'a>(&'a self, now: Instant, overrides: &'a Overrides) -> Evidence<'a> {
+        Evidence { now, health: self.health(), overrides, dead_machines: &self.resets.dead_machines }
+    }
+
+    /// Returns true if a member without peers may be cut off, or may have lost only its path to the service's backends.
+    ///
+    /// The checks notice the latter sooner than the next hops do, but a script's exit status does not show whether the backend
+    /// has replied.
+    fn suspects_own_link(&self, service: &ServiceSpec) -> bool {
+        let is_out_of_reach = |backend: &BackendSpec| {
+            self.paths.unreachable.contains(&backend.address)
+                || self
+                    .checks
+                    .own_result(service.key(), service.backend_id(backend))
+                    .is_some_and(|check| check.is_silent)
         };
-        evictable.into_iter().map(failed).collect()
+        matches!(self.isolation, Isolation::Unsure | Isolation::CutOff)
+            || service.backends.iter().all(is_out_of_reach)
+    }
+}
+
+fn log_change(names: &Overrides, (key, address): &ServiceBackend, candidate: &Candidate, is_alone: bool) {
+    let service = names.service_name(*key);
+    if candidate.ground == Ground::Standby {
+        if candidate.is_agreed {
+            tracing::info!(service, backend = %address, "server is on standby; resetting any connections that it has");
+        }
+    } else if is_alone && candidate.is_agreed {
+        tracing::info!(service, backend = %address, "backend is unhealthy, and no other member can be asked; resetting its connections");
+    } else if is_alone {
+        tracing::info!(service, backend = %address, "this member may be cut off; keeping the unhealthy backend's connections");
+    } else if candidate.is_agreed {
+        tracing::info!(service, backend = %address, "members agree that backend is unhealthy; resetting its connections");
+    } else {
+        tracing::info!(service, backend = %address, "members disagree that backend is unhealthy; keeping its connections");
     }
 }

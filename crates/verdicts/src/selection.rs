@@ -2,6 +2,7 @@
 
 mod database_roles;
 mod health_table;
+pub(crate) mod primaries;
 pub(crate) mod silent_sites;
 mod site_preference;
 mod usable_backends;
@@ -32,6 +33,8 @@ pub struct Selection {
     pub usable: Vec<Vec<RankedBackend>>,
     /// The lists of each site. See [`Control::set_usable_by_site`].
     pub by_site: Vec<Vec<Vec<RankedBackend>>>,
+    /// For each service, whether it answers new flows with a refusal.
+    pub refusing: Vec<bool>,
     /// The backends whose weight is still rising.
     pub slow_start: SlowStart,
     /// See [`HealthTable::awaits_first_results`].
@@ -93,6 +96,7 @@ impl Selection {
         }
         Self {
             awaits_first_results: health.awaits_first_results(served),
+            refusing: served.iter().map(|service| health.refuses(service.key())).collect(),
             health: Arc::new(health),
             usable,
             by_site,
@@ -100,14 +104,8 @@ impl Selection {
         }
     }
 
-    /// Passes the selection of `services` and their `failed` backends to the packet path.
-    pub fn install(
-        &self,
-        now: Instant,
-        services: &[ServiceSpec],
-        failed: &[FailedBackends],
-        core: &mut Control,
-    ) {
+    /// Passes the selection and each service's `failed` backends to the packet path.
+    pub fn install(&self, now: Instant, failed: &[FailedBackends], core: &mut Control) {
         // A backend's evictions must end before it gets new connections.
         core.end_evictions(failed);
         if !core.planner().slots_that_would_change(&self.usable).is_empty() {
@@ -115,6 +113,6 @@ impl Selection {
         }
         core.set_usable_by_site(now, &self.by_site);
         core.set_failed(now, failed);
-        core.set_refusing(services.iter().map(|service| self.health.refuses(service.key())));
+        core.set_refusing(self.refusing.iter().copied());
     }
 }

@@ -15,7 +15,10 @@ use crate::{Checked, Health, HealthTable, Outcome};
 
 mod eviction;
 mod manual_recovery;
+mod member;
+mod primaries;
 mod provisional_drains;
+mod resets;
 mod silent_sites;
 
 const LOCAL: MemberId = MemberId(1);

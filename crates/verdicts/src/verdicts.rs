@@ -3,25 +3,29 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use phalanx_config::{Balance, CheckKey, ServiceSpec};
-use phalanx_control::overrides::{Cause, Overrides};
-use phalanx_control::peer_replies::{Replies, live_peers};
+use phalanx_control::overrides::Overrides;
+use phalanx_control::peer_replies::NoReply;
 use phalanx_control::slow_start::SlowStart;
 use phalanx_control::{Control, FailedBackends};
-use phalanx_fitness::Isolation;
+use phalanx_fitness::{Isolation, Verdict};
 use phalanx_flow::{BackendId, MemberId};
 use phalanx_forwarder::{BackendKey, ServiceKey};
 
+use crate::checks::Latest;
 use crate::checks::peer_results::{self, PeerResults};
+use crate::doubt::Doubt;
+use crate::drains::manual_recovery::ManualRecovery;
 use crate::drains::provisional::ProvisionalDrains;
-use crate::resets::Resets;
-use crate::resets::eviction::{self, Evidence};
+use crate::resets::{Resets, eviction};
 use crate::selection::Cuts;
+use crate::selection::primaries::{Primaries, rivals};
 use crate::selection::silent_sites::SilentSites;
+use crate::votes::{Claim, Votes};
 use crate::{
-    CheckPlan, Checks, Context, Dispute, Health, HealthChange, HealthTable, Paths, Peers, Report, Selection,
+    CheckPlan, Checks, Context, Health, HealthChange, HealthTable, Paths, Peers, Report, Selection,
     ServiceBackend, Services, Vote,
 };
 
@@ -42,17 +46,22 @@ pub struct Verdicts {
     pub(crate) peers: Peers,
     /// The peers to which this member has a connection.
     pub(crate) connected: BTreeSet<MemberId>,
-    isolation: Isolation,
-    paths: Paths,
+    pub(crate) isolation: Isolation,
+    pub(crate) doubt: Doubt,
+    pub(crate) paths: Paths,
     /// The backends without a working next hop, and since when each has had none.
     pub(crate) unrouted: BTreeMap<IpAddr, Instant>,
     silent_sites: SilentSites,
     cuts: Cuts,
     peer_results: PeerResults,
+    pub(crate) votes: Votes,
+    /// The backends that this member has told a peer are unhealthy.
+    cast: BTreeSet<ServiceBackend>,
     pub(crate) resets: Resets,
+    pub(crate) manual_recovery: ManualRecovery,
     pub(crate) provisional: ProvisionalDrains,
-    pub(crate) disputes: Vec<(ServiceBackend, Dispute)>,
-    pub(crate) outputs: VecDeque<Output>,
+    primaries: Primaries,
+    outputs: VecDeque<Output>,
 }
 
 /// What the driver must do.
@@ -60,25 +69,37 @@ pub struct Verdicts {
 pub enum Output {
     /// The selection in force is outdated. Call [`Verdicts::select`]; several of these may share one call.
     Reselect,
+    /// Pass these lists to [`Control::end_evictions`] now. A peer may be giving a backend new connections, so resets that are no
+    /// longer agreed cannot wait for a selection.
+    EndEvictions(Vec<FailedBackends>),
     /// Report this change once the next selection is in force.
     Changed(HealthChange),
     /// Run this check ahead of its schedule.
     CheckNow(Arc<CheckKey>),
-    /// Ask these peers for [`Verdicts::votes`] on these backends, and pass the replies to [`Verdicts::handle_votes`].
-    AskVotes(Question, Vec<MemberId>, Vec<ServiceBackend>),
+    /// Abandon all running checks, and begin each again now.
+    RestartChecks,
+    /// Ask this peer for [`Verdicts::votes`] on these backends, and pass the reply to [`Verdicts::handle_votes`].
+    AskVotes(MemberId, Vec<ServiceBackend>),
+    /// Have these peers call [`Verdicts::handle_withdrawal`] with these backends.
+    WithdrawVotes(Vec<MemberId>, Vec<ServiceBackend>),
     /// Ask this peer for [`Verdicts::results`], and pass the reply to [`Verdicts::handle_results`].
     AskResults(MemberId),
 }
 
-/// What a query for votes decides.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Question {
-    /// Whether connections are reset.
-    Reset,
-    /// Whether a backend is drained.
-    Drain,
-    /// Whether a failover stands.
-    Failover,
+/// A critical problem.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Finding {
+    /// These backends of a service with `primary_only` all pass their checks.
+    SeveralPrimaries(ServiceKey, Vec<BackendKey>),
+    /// This member ignores a service's new connections, because a peer does not confirm that a backend has failed.
+    FailoverBlocked {
+        /// The backend that fails this member's checks.
+        backend: ServiceBackend,
+        /// The peer for which it does not.
+        objector: MemberId,
+    },
+    /// The other side of a partition has failed over from this backend, which worked for this member.
+    FailoverDisputed(ServiceBackend),
 }
 
 impl Verdicts {
@@ -95,14 +116,18 @@ impl Verdicts {
             peers: Peers::default(),
             connected: BTreeSet::new(),
             isolation: Isolation::default(),
+            doubt: Doubt::default(),
             paths: Paths::default(),
             unrouted: BTreeMap::new(),
             silent_sites: SilentSites::default(),
             cuts: Cuts::default(),
             peer_results: PeerResults::default(),
+            votes: Votes::default(),
+            cast: BTreeSet::new(),
             resets: Resets::default(),
+            manual_recovery: ManualRecovery::default(),
             provisional: ProvisionalDrains::default(),
-            disputes: Vec::new(),
+            primaries: Primaries::default(),
             outputs: VecDeque::new(),
         }
     }
@@ -119,22 +144,19 @@ impl Verdicts {
         &self.health
     }
 
-    /// The backends beside which another server may have taken writes.
-    pub fn disputes(&self) -> &[(ServiceBackend, Dispute)] {
-        &self.disputes
-    }
-
-    /// Builds the reply to a peer that would reset the connections of `asked`, or drain them.
-    pub fn votes(&self, now: Instant, overrides: &Overrides, asked: &[ServiceBackend]) -> Vec<Vote> {
-        let evidence =
-            Evidence { now, health: &self.health, overrides, dead_machines: &self.resets.dead_machines };
-        let mut votes = evidence.votes(asked, &self.services.served);
-        for (vote, (service, _)) in votes.iter_mut().zip(asked) {
-            if self.services.foreign.contains(service) {
-                *vote = Vote::Abstain;
-            }
+    /// Returns the critical problems at present.
+    pub fn findings(&self, now: Instant) -> Vec<Finding> {
+        let mut findings = self.blocked_failovers(now);
+        for (service, backends) in
+            self.primaries.lasting(now, &self.services.served, &self.health, &self.checks)
+        {
+            findings.push(Finding::SeveralPrimaries(
+                service,
+                backends.iter().map(|backend| backend.key()).collect(),
+            ));
         }
-        votes
+        findings.extend(self.provisional.disputed().map(Finding::FailoverDisputed));
+        findings
     }
 
     /// Builds the reply to a starting peer: whether each backend with a result is usable.
@@ -151,8 +173,17 @@ impl Verdicts {
         } else {
             self.checks.health()
         };
-        let health = self.health.next(&services.served, results).with_wavering(&self.checks);
-        Selection::new(now, services, health, &self.cuts, self.slow_start.clone(), is_joining)
+        let mut health = self.health.next(&services.served, results).with_wavering(&self.checks);
+        for service in services.served.iter().filter(|service| has_one_writer(service)) {
+            health.withhold(service.key(), self.possible_second_writers(service, &health));
+        }
+        let mut selection =
+            Selection::new(now, services, health, &self.cuts, self.slow_start.clone(), is_joining);
+        if self.doubt.is_in_doubt() {
+            // A client repeats an ignored SYN, but gives up after a refusal.
+            selection.refusing.fill(false);
+        }
+        selection
     }
 
     /// Tells the core which backends have begun to fail, and in which services a backend's health is undecided.
@@ -191,6 +222,7 @@ impl Verdicts {
             // A backend that was replaced must be drained before it returns to use.
             self.watch_drains(context);
         }
+        self.review(context);
     }
 
     /// Replaces the health of the servers that other members check.
@@ -217,33 +249,43 @@ impl Verdicts {
             services.of_all_sites.iter().filter(|service| services.foreign.contains(&service.key()));
         self.provisional.handle_foreign(now, foreign, &services.served, &self.health);
         self.peer_results.set_health(&self.health);
-        let failed =
-            self.resets.update(now, &services.served, &before, &self.health, context.overrides.overrides());
-        self.query_peers(context);
-        failed
+        self.primaries.update(now, &services.served, &self.health);
+        self.manual_recovery.update(
+            now,
+            &services.served,
+            &before,
+            &self.health,
+            context.overrides.overrides(),
+        );
+        self.check_waiting_substitutes(&before);
+        self.find_evictable(now, context.overrides.overrides());
+        // The result below includes any new agreement, so this needs no further selection.
+        self.count_votes(context);
+        self.failed_backends(now, context.overrides.overrides())
     }
 
     // Inputs from the peers.
 
     /// Handles a change of the members.
-    pub fn handle_peers(&mut self, peers: Peers) {
+    pub fn handle_peers(&mut self, context: &mut Context<'_>, peers: Peers) {
+        let others = || peers.cluster.members.iter().filter(|member| member.id != self.local);
+        let voters = others().map(|member| member.id).collect();
+        let suspected = others().filter(|member| member.is_unresponsive()).map(|member| member.id).collect();
+        self.votes.set_voters(context.now, &voters, &suspected);
         let lost_sites = peers.lost_sites();
-        self.peers = peers;
         if lost_sites != self.cuts.lost_sites {
             self.cuts.lost_sites = lost_sites;
             self.outputs.push_back(Output::Reselect);
         }
+        self.peers = peers;
+        self.review(context);
     }
 
     /// Handles a new connection to `peer`.
     pub fn handle_connected(&mut self, context: &mut Context<'_>, peer: MemberId) {
         self.connected.insert(peer);
-        let is_remote = self.peers.cluster.is_remote(peer)
-            || self.peers.lost.get(&peer).is_some_and(|lost| lost.is_remote);
-        if !is_remote && self.resets.handle_new_voter(context.now) {
-            self.outputs.push_back(Output::Reselect);
-        }
-        self.query_peers(context);
+        self.votes.handle_connected(context.now, peer);
+        self.review(context);
     }
 
     /// Handles the loss of the connection to `peer`.
@@ -251,47 +293,34 @@ impl Verdicts {
         self.connected.remove(&peer);
     }
 
-    /// Handles the replies to [`Output::AskVotes`].
+    /// Builds the reply to a peer that would reset the connections of `asked`, or drain them.
+    pub fn votes(&mut self, now: Instant, overrides: &Overrides, asked: &[ServiceBackend]) -> Vec<Vote> {
+        let votes = self.own_votes(now, overrides, asked);
+        let unhealthy = asked.iter().zip(&votes).filter(|(_, vote)| **vote == Vote::Unhealthy);
+        self.cast.extend(unhealthy.map(|(backend, _)| *backend));
+        votes
+    }
+
+    /// Handles the reply to [`Output::AskVotes`].
     pub fn handle_votes(
         &mut self,
         context: &mut Context<'_>,
-        question: Question,
-        replies: &Replies<Vec<Vote>>,
+        peer: MemberId,
+        reply: Result<Vec<Vote>, NoReply>,
     ) {
-        let now = context.now;
-        match question {
-            Question::Reset => {
-                let names = context.overrides.overrides();
-                let has_changed = if replies.is_empty() && self.peers.has_site_peers() {
-                    let silent = self.checks.statuses().into_iter().filter(|check| check.is_silent);
-                    let silent =
-                        silent.map(|check| (check.service, BackendKey::of(&check.backend))).collect();
-                    let decide = |service: &_| {
-                        eviction::lone_decision(service, self.isolation, &silent, &self.paths.unreachable)
-                    };
-                    self.resets.handle_lost_voters(now, &self.services.served, decide, names)
-                } else {
-                    self.resets.handle_votes(now, replies, names)
-                };
-                if has_changed {
-                    self.outputs.push_back(Output::Reselect);
-                }
-            }
-            Question::Drain => {
-                self.resets.drain_agreement.handle_replies(now, replies);
-                let has_answered = replies.iter().filter(|(_, reply)| reply.is_ok()).count();
-                let is_member_missing =
-                    has_answered + 1 < self.peers.cluster.members.len() || !self.peers.lost.is_empty();
-                let drains = self.resets.poll_drains(is_member_missing, || self.checks.statuses());
-                self.drain(context, Cause::Failure, drains, is_member_missing);
-            }
-            Question::Failover => {
-                // A substitute may just have got a connection.
-                self.watch_drains(context);
-                let cleared = self.provisional.handle_votes(now, replies, context.overrides.overrides());
-                context.overrides.set_yielding(now, self.local, cleared);
-            }
-        }
+        self.votes.handle_reply(peer, reply);
+        self.review(context);
+    }
+
+    /// Handles a peer's [`Output::WithdrawVotes`].
+    pub fn handle_withdrawal(
+        &mut self,
+        context: &mut Context<'_>,
+        peer: MemberId,
+        backends: &[ServiceBackend],
+    ) {
+        self.votes.handle_withdrawal(context.now, peer, backends);
+        self.review(context);
     }
 
     /// Handles the reply to [`Output::AskResults`], which is empty if the peer sent none.
@@ -305,9 +334,27 @@ impl Verdicts {
 
     // Other inputs.
 
-    /// Handles the member's latest judgement of its own isolation.
-    pub const fn handle_isolation(&mut self, isolation: Isolation) {
-        self.isolation = isolation;
+    /// Handles the member's latest judgement of its own fitness.
+    pub fn handle_fitness(&mut self, context: &mut Context<'_>, fitness: &Verdict) {
+        self.isolation = fitness.isolation;
+        let was_cut_off = self.doubt == Doubt::CutOff;
+        self.set_doubt(self.doubt.next(context.now, fitness.isolation == Isolation::CutOff));
+        if was_cut_off && self.doubt != Doubt::CutOff {
+            self.restart_checks(context);
+        }
+        // A peer reaches a backend, and the member steps aside once its own next checks have failed too.
+        for service in fitness.awaited_checks() {
+            self.check_now(service, |_, _| true);
+        }
+        self.review(context);
+    }
+
+    /// Handles the end of a time in which the member did not run.
+    pub fn handle_pause(&mut self, context: &mut Context<'_>, length: Duration) {
+        if let Some(doubt) = Doubt::after_pause(context.now, length) {
+            self.set_doubt(doubt);
+            self.restart_checks(context);
+        }
     }
 
     /// Handles the passing of time, and the host's latest `paths`. Call it several times per second.
@@ -321,10 +368,10 @@ impl Verdicts {
         if std::mem::take(&mut self.has_deferred_changes) || self.health.has_settled(&self.checks) {
             self.outputs.push_back(Output::Reselect);
         }
-        self.query_peers(context);
         self.watch_drains(context);
         self.check_silent_sites(now);
         self.find_dead_machines();
+        self.review(context);
     }
 
     // Outputs.
@@ -336,14 +383,26 @@ impl Verdicts {
 
     /// Returns true if a change affects the selection.
     fn note_changes(&mut self, changes: impl IntoIterator<Item = HealthChange>) -> bool {
+        let databases = std::cell::LazyCell::new(|| {
+            self.services
+                .served
+                .iter()
+                .filter(|service| has_one_writer(service))
+                .map(ServiceSpec::key)
+                .collect::<HashSet<_>>()
+        });
         let mut affects_selection = false;
         for change in changes {
             // A backend that is already in use changes no table by passing a check.
-            if change.after == Health::Healthy && change.before.is_usable() {
-                self.has_deferred_changes = true;
-            } else {
+            let is_confirmed = change.after == Health::Healthy && change.before.is_usable();
+            if change.before != change.after && !is_confirmed {
                 self.outputs.push_back(Output::Changed(change));
                 affects_selection = true;
+            } else if databases.contains(&change.service) {
+                // The latest result decides whether a database's server is withheld.
+                affects_selection = true;
+            } else if change.before != change.after {
+                self.has_deferred_changes = true;
             }
         }
         if affects_selection {
@@ -353,34 +412,156 @@ impl Verdicts {
         affects_selection
     }
 
-    /// Sends the queries that are due. Drains apply to the whole cluster, and resets to the members that share rows.
-    fn query_peers(&mut self, context: &Context<'_>) {
+    /// Returns the backends of a database that must get no new connection yet, whatever their health.
+    fn possible_second_writers(&self, service: &ServiceSpec, health: &HealthTable) -> Vec<BackendId> {
+        let key = service.key();
+        let ids = || service.backends.iter().map(|backend| service.backend_id(backend));
+        if service.has_manual_recovery() && self.doubt.awaits_overrides() {
+            return ids().collect();
+        }
+        // The roles may have changed while this member was cut off or paused.
+        let is_outdated = |id: &BackendId| {
+            health.get(key, *id) == Some(Health::Healthy)
+                && self.checks.latest(key, *id) == Some(Latest::Outdated)
+        };
+        let mut withheld: Vec<BackendId> = ids().filter(is_outdated).collect();
+        if service.has_manual_recovery() {
+            withheld.extend(self.manual_recovery.waiting_substitutes(service, health));
+        }
+        if service.single_primary {
+            withheld.extend(rivals(service, health, &self.checks));
+        }
+        withheld
+    }
+
+    /// Acts on the latest results and votes, and asks for a new selection if an agreement on a reset has begun or ended.
+    fn review(&mut self, context: &mut Context<'_>) {
+        if self.count_votes(context) {
+            self.outputs.push_back(Output::EndEvictions(
+                self.failed_backends(context.now, context.overrides.overrides()),
+            ));
+            self.outputs.push_back(Output::Reselect);
+        }
+    }
+
+    /// Updates this member's claims, asks the peers about them, and acts on their votes. Returns true if an agreement on a reset
+    /// has begun or ended.
+    fn count_votes(&mut self, context: &mut Context<'_>) -> bool {
         let now = context.now;
-        let Peers { view, cluster, .. } = &self.peers;
+        let overrides = Arc::clone(context.overrides.overrides());
+        let view = Arc::clone(&self.peers.view);
         let at_site: Vec<MemberId> =
             self.connected.iter().copied().filter(|peer| view.get(*peer).is_some()).collect();
         self.outputs.extend(self.peer_results.poll_peer(&at_site).map(Output::AskResults));
+        self.withdraw_votes(now, &overrides);
         // A starting member does not know its peers yet, and a vote without voters would count as unanimous.
         if !view.has_joined(self.local) {
+            return false;
+        }
+
+        // A drain applies to all sites, but a reset only to the members that share this one's rows.
+        let drained_by_cut = self.provisional.drained_by_cut(now, &overrides);
+        let mut of_cluster: BTreeMap<ServiceBackend, Claim> =
+            drained_by_cut.iter().map(|backend| (*backend, Claim::Recovered)).collect();
+        of_cluster.extend(self.drain_claims().map(|(backend, _)| (*backend, Claim::Failed)));
+        let mut claims = of_cluster.clone();
+        for backend in self.reset_claims() {
+            claims.entry(backend).or_insert(Claim::Failed);
+        }
+        self.votes.set_claims(now, &claims);
+        let concerns = |peer, backend: &ServiceBackend| {
+            of_cluster.contains_key(backend) || self.peers.reset_voters().any(|member| member.id == peer)
+        };
+        let queries = self.votes.poll_queries(now, concerns);
+        self.outputs.extend(queries.into_iter().map(|(peer, backends)| Output::AskVotes(peer, backends)));
+
+        self.decide_drains(context);
+        if !drained_by_cut.is_empty() {
+            // A substitute may just have got a connection, which makes the drain firm.
+            self.watch_drains(context);
+            let drained_by_cut = self.provisional.drained_by_cut(now, context.overrides.overrides());
+            self.clear_drains(context, drained_by_cut);
+        }
+        self.decide_resets(now, &overrides)
+    }
+
+    /// Returns this member's vote on each of the `asked` backends. It goes by the latest check, so that the peers stop resetting
+    /// a backend's connections before this member gives it new ones.
+    fn own_votes(&self, now: Instant, overrides: &Overrides, asked: &[ServiceBackend]) -> Vec<Vote> {
+        let evidence = self.evidence(now, overrides);
+        let checked_here =
+            self.services.served.iter().filter(|service| !self.services.foreign.contains(&service.key()));
+        let services: HashMap<_, _> = checked_here.map(|service| (service.key(), service)).collect();
+        let vote = |(key, address): &ServiceBackend| {
+            let service = services.get(key)?;
+            let backend = service.backends.iter().find(|backend| backend.key() == *address)?;
+            let id = service.backend_id(backend);
+            let has_failed = self.health.is_unhealthy(*key, id) && !self.checks.has_recovered(*key, id);
+            Some(if has_failed || evidence.is_displaced(service, backend) {
+                Vote::Unhealthy
+            } else {
+                Vote::NotUnhealthy
+            })
+        };
+        asked.iter().map(|backend| vote(backend).unwrap_or(Vote::Abstain)).collect()
+    }
+
+    /// Tells the peers of the backends that this member no longer finds unhealthy, instead of waiting for their next queries.
+    fn withdraw_votes(&mut self, now: Instant, overrides: &Overrides) {
+        if self.cast.is_empty() {
             return;
         }
-        if let Some(backends) = self.resets.drain_agreement.poll_query(now) {
-            self.outputs.push_back(Output::AskVotes(
-                Question::Drain,
-                cluster.live_peers(self.local),
-                backends,
-            ));
+        let cast: Vec<ServiceBackend> = self.cast.iter().copied().collect();
+        let mut withdrawn = Vec::new();
+        for (backend, vote) in cast.iter().zip(self.own_votes(now, overrides, &cast)) {
+            if vote != Vote::Unhealthy {
+                self.cast.remove(backend);
+            }
+            if vote == Vote::NotUnhealthy {
+                withdrawn.push(*backend);
+            }
         }
-        if let Some(backends) = self.provisional.poll_query(now, context.overrides.overrides()) {
-            self.outputs.push_back(Output::AskVotes(
-                Question::Failover,
-                cluster.live_peers(self.local),
-                backends,
-            ));
+        if !withdrawn.is_empty() {
+            self.outputs
+                .push_back(Output::WithdrawVotes(self.connected.iter().copied().collect(), withdrawn));
         }
-        if let Some(backends) = self.resets.poll_query(now) {
-            self.outputs.push_back(Output::AskVotes(Question::Reset, live_peers(view, self.local), backends));
+    }
+
+    /// Replaces the doubt. What a selection refuses and withholds depends on it.
+    pub(crate) fn set_doubt(&mut self, doubt: Doubt) {
+        if std::mem::replace(&mut self.doubt, doubt) != doubt {
+            self.outputs.push_back(Output::Reselect);
         }
+    }
+
+    /// Renews all that a member has missed while it was cut off or paused: its checks' results, and its peers' overrides.
+    fn restart_checks(&mut self, context: &mut Context<'_>) {
+        self.checks.doubt();
+        self.outputs.push_back(Output::RestartChecks);
+        context.overrides.share();
+        self.review(context);
+    }
+
+    /// Checks the substitutes that have begun to wait for a drain. That needs a check which they have passed since the failure.
+    fn check_waiting_substitutes(&mut self, before: &HealthTable) {
+        let awaited = self.manual_recovery.failed().filter(|(_, failed)| failed.is_awaited_since.is_some());
+        for service in awaited.map(|((service, _), _)| *service).collect::<BTreeSet<_>>() {
+            self.check_now(service, |health, id| {
+                health.is_withheld(service, id) && !before.is_withheld(service, id)
+            });
+        }
+    }
+
+    /// Has the backends of a service that `is_wanted` selects checked ahead of their schedule.
+    fn check_now(&mut self, service: ServiceKey, is_wanted: impl Fn(&HealthTable, BackendId) -> bool) {
+        let Some(spec) = self.services.served.iter().find(|spec| spec.key() == service) else { return };
+        let ids = spec
+            .backends
+            .iter()
+            .map(|backend| spec.backend_id(backend))
+            .filter(|id| is_wanted(&self.health, *id));
+        self.outputs
+            .extend(ids.filter_map(|id| self.checks.key_of(service, id).cloned()).map(Output::CheckNow));
     }
 
     /// Finds the backends that have passed no check since their site fell silent. It checks those at once, so that a false
@@ -417,4 +598,9 @@ impl Verdicts {
             self.outputs.push_back(Output::Reselect);
         }
     }
+}
+
+/// Returns true if the service's settings show that its backends are a database's, in which roles matter.
+fn has_one_writer(service: &ServiceSpec) -> bool {
+    service.role.is_some() || service.has_manual_recovery()
 }

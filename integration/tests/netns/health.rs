@@ -184,7 +184,7 @@ async fn next(changes: &mut mpsc::UnboundedReceiver<HealthChange>) -> HealthChan
             .await
             .expect("a change in time")
             .expect("a change");
-        if change.after == Health::Unhealthy || change.before == Health::Unhealthy {
+        if (change.after == Health::Unhealthy) != (change.before == Health::Unhealthy) {
             return change;
         }
     }

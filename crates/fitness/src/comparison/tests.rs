@@ -126,3 +126,31 @@ fn peer_that_reaches_the_clients_needs_no_new_check_of_the_backends() {
         "an earlier release"
     );
 }
+
+#[test]
+fn peers_pass_counts_only_after_this_member_has_failed_a_later_check() {
+    let start = crate::test_epoch() + Duration::from_secs(100);
+    let second = Duration::from_secs(1);
+    let view = phalanx_membership::View::default();
+    let mut verdict = crate::Verdict::default();
+    // The peer reports a fresh pass in each second. This member's oldest failed check began in the second that is listed.
+    for (at, failed_at, is_better) in [(1, 0, false), (2, 0, false), (3, 2, true), (4, 2, true)] {
+        let now = start + second * at;
+        let ours = Outage {
+            failed_checks: [(key(80), start + second * failed_at)].into(),
+            ..outage(start, &[80], true)
+        };
+        let evidence = Evidence {
+            local: MemberId(1),
+            view: &view,
+            wants_flows: true,
+            owns_at_entry: false,
+            outage: &ours,
+            contact: crate::Contact::default(),
+        };
+        let reports = Reports(Some((ours.query(now), vec![(MemberId(2), Ok(serves(&[Some(100)], &[])))])));
+        verdict = crate::judge(now, &evidence, &reports, &verdict);
+        assert_eq!(verdict.better_served().count(), usize::from(is_better), "second {at}");
+        assert_eq!(verdict.awaited_checks().count(), usize::from(at == 1), "second {at}");
+    }
+}

@@ -113,6 +113,7 @@ impl Running {
             interval,
             retry_interval,
             timeout: interval.min(retry_interval),
+            connect_timeout: interval.min(retry_interval),
             ..service.check_key(&service.backends[0]).unwrap()
         };
         let (status, subscribers) = (Status::new(3), Arc::new(Subscribers::default()));
@@ -134,7 +135,12 @@ impl Running {
     }
 
     async fn change(&mut self) -> HealthChange {
-        self.changes.recv().await.unwrap()
+        loop {
+            let change = self.changes.recv().await.unwrap();
+            if change.before != change.after {
+                return change;
+            }
+        }
     }
 }
 
@@ -257,4 +263,23 @@ async fn results_that_differ_from_the_state_are_repeated_at_the_retry_interval()
         tokio::time::sleep(FIRST_CHECK_WITHIN).await;
         assert_eq!(*lock(&running.network.connections), checks);
     }
+}
+
+#[tokio::test]
+async fn rejection_by_a_firewall_counts_against_the_backend() {
+    let mut running = Running::start(mock(Vip::Fails(libc::EACCES)), HealthKind::Tcp);
+    assert_eq!(running.change().await.after, Health::Unhealthy);
+    assert_eq!(running.problems.of(Severity::Warning), [""; 0]);
+}
+
+#[tokio::test]
+async fn restart_abandons_a_check_that_waits_for_its_timeout() {
+    let mut running = Running::with_interval(mock(Vip::Silent), HealthKind::Tcp, Duration::from_secs(600));
+    while *lock(&running.network.connections) == 0 {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    *lock(&running.network.vip) = Vip::Accepts;
+    running.subscribers.restart(Duration::ZERO);
+    let change = tokio::time::timeout(FIRST_CHECK_WITHIN * 20, running.change()).await.unwrap();
+    assert_eq!((change.after, running.status.get().bad), (Health::Healthy, 0));
 }

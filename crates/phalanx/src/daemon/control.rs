@@ -326,6 +326,11 @@ impl ControlDriver {
                 if matches!(event, MemberEvent::ProbesUnanswered) {
                     self.core.handle_isolation(Instant::now());
                 }
+                if let MemberEvent::Stalled { late } = event {
+                    self.with_verdicts(Instant::now(), |verdicts, context| {
+                        verdicts.handle_pause(context, late)
+                    });
+                }
                 self.handle_member_event(event);
                 self.read_lost_members();
             }

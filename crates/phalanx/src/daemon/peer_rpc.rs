@@ -124,6 +124,8 @@ requests! {
     Gateways() -> Vec<IpAddr>;
     /// Asks how the receiver itself sees each site. Since version 0.7.
     Sites() -> Json<Vec<phalanx_admin::SiteStatus>>;
+    /// Withdraws the sender's votes against these backends, which it may be about to use. Since version 0.9.
+    WithdrawVotes(Vec<ServiceBackend>) -> bool;
 }
 
 /// Decodes a request as [`Incoming::decode`] does, and encodes it again. Only the fuzzer `peer_request` calls this.

@@ -12,11 +12,12 @@ use std::time::Duration;
 
 use phalanx_control::overrides::{Cause, Override, Subject, Version};
 use phalanx_flow::MemberId;
+use phalanx_verdicts::Finding;
 
-use super::World;
 use super::clients::{Attempt, Connection};
 use super::member::index_of;
-use super::scenario::{Database, Filter, Scenario};
+use super::scenario::{Database, Scenario};
+use super::{Planted, World};
 use crate::checks::Violation;
 
 /// The time that the members have, beyond their checks, to exchange votes and to build their tables.
@@ -36,6 +37,8 @@ pub struct Report {
     pub has_two_writers: bool,
     /// A member has reported a second writer.
     pub has_reported_writers: bool,
+    /// A member has reported that a peer blocks its failover.
+    pub has_reported_block: bool,
     /// The servers that are drained at the end.
     pub drained: BTreeSet<usize>,
     /// The attempts of clients outside the members' machines to connect.
@@ -92,10 +95,10 @@ struct Outage {
 struct MemberHistory {
     /// When its path to a server was last worse than a peer's.
     own_fault_at: Option<Duration>,
-    /// When it last reached no peer that reaches a sound server which it does not reach itself.
+    /// When a cut between sites last kept it from a server that worked for another member.
     partitioned_at: Option<Duration>,
-    /// When a firewall last filtered its checks.
-    filtered_at: Option<Duration>,
+    /// When its checks last did not get to a server, although it was not cut off itself.
+    blind_at: Option<Duration>,
     sampled_at: Duration,
 }
 
@@ -145,8 +148,12 @@ impl World<'_> {
                 self.checkers.servers.iter_mut().for_each(|history| history.first_used_at = None);
             }
         }
-        let mut processes = self.machines.iter().filter_map(|machine| machine.process.as_ref());
-        if processes.any(|process| !process.verdicts.disputes().is_empty()) {
+        let processes = self.machines.iter().filter_map(|machine| machine.process.as_ref());
+        let findings: Vec<Finding> =
+            processes.flat_map(|process| process.verdicts.findings(self.clock())).collect();
+        let is_blocked = |finding: &Finding| matches!(finding, Finding::FailoverBlocked { .. });
+        self.checkers.report.has_reported_block |= findings.iter().any(is_blocked);
+        if !findings.iter().all(is_blocked) && self.planted != Some(Planted::FindingsIgnored) {
             self.checkers.reported_at = Some(now);
             self.checkers.report.has_reported_writers = true;
             self.checkers.unreported = None;
@@ -173,17 +180,18 @@ impl World<'_> {
             let has_better_peer =
                 (0..self.machines.len()).any(|peer| self.truth.has_check_path(peer, server));
             let has_witness = self.witnesses(server).next().is_some();
+            let is_online = self.truth.is_online(member);
             let is_partitioned =
-                has_witness && !self.witnesses(server).any(|peer| self.truth.links_members(member, peer));
+                has_witness && is_online && !self.truth.reaches(member, self.truth.servers[server].host);
             let history = &mut self.checkers.members[member];
             if has_better_peer {
                 history.own_fault_at = Some(now);
             }
-            if is_partitioned && self.truth.is_online(member) {
+            if is_partitioned {
                 history.partitioned_at = Some(now);
             }
-            if self.truth.filter(member, server) != Filter::Accepts {
-                history.filtered_at = Some(now);
+            if is_online && has_witness {
+                history.blind_at = Some(now);
             }
         }
     }
@@ -200,19 +208,16 @@ impl World<'_> {
         }
         match attempt {
             Attempt::Connected { member, server } => self.check_writer(member, server),
-            // A member whose checks are filtered cannot know better until it has stepped aside.
+            // A member whose own path has failed cannot know better until it has stepped aside.
             Attempt::Refused(member)
-                if !is_local && !self.is_recent(self.checkers.members[member].filtered_at) =>
+                if !is_local && !self.is_recent(self.checkers.members[member].blind_at) =>
             {
                 let is_available = |server: &usize| {
                     self.has_long_been_sound(*server)
                         && self.truth.passes_for(member, *server)
                         && !self.drains(member, *server)
                 };
-                let is_partitioned = self.is_recent(self.checkers.members[member].partitioned_at);
-                if let Some(server) =
-                    (0..self.truth.servers.len()).find(is_available).filter(|_| !is_partitioned)
-                {
+                if let Some(server) = (0..self.truth.servers.len()).find(is_available) {
                     self.violate(
                         "unharmed",
                         format!("m{} refuses a client, although s{} works", member + 1, server + 1),

@@ -9,7 +9,7 @@ use rand::RngExt as _;
 
 use super::member::Input;
 use super::scenario::Filter;
-use super::{STEP, World};
+use super::{Planted, STEP, World};
 
 /// TCP repeats a SYN after this time, and doubles it each time.
 const FIRST_RETRANSMISSION: Duration = Duration::from_secs(1);
@@ -45,8 +45,15 @@ impl Check {
 }
 
 impl World<'_> {
-    /// Abandons a running check, and begins the next one now.
-    pub(super) fn begin_check(&mut self, member: usize, index: usize) {
+    /// Abandons all running checks of a member, and begins each again now.
+    pub(super) fn begin_checks(&mut self, member: usize) {
+        let count = self.machines[member].process.as_ref().map_or(0, |process| process.checks.len());
+        for index in 0..count {
+            self.begin_check(member, index);
+        }
+    }
+
+    fn begin_check(&mut self, member: usize, index: usize) {
         let Some(process) = self.machines[member].process.as_mut() else { return };
         process.checks[index].state = State::Idle;
         self.set_check_timer(member, index, Duration::ZERO);
@@ -79,17 +86,28 @@ impl World<'_> {
         let filter = self.truth.filter(member, check.server);
         let is_reached = self.truth.reaches(member, server.host) && filter != Filter::Drops;
         let is_refused = filter == Filter::Rejects || !server.runs;
+        let is_planted = |fault| self.planted == Some(fault);
+        let connect_timeout = if is_planted(Planted::ConnectTimeoutIgnored) {
+            check.key.timeout
+        } else {
+            check.key.connect_timeout
+        };
+        let refusal = if is_planted(Planted::RejectionIsLocal) && filter == Filter::Rejects {
+            Outcome::NotRun
+        } else {
+            Outcome::Rejected
+        };
         let (began, progress) = match check.state {
             State::Idle => return,
-            State::Connecting { began } if now >= began + check.key.connect_timeout => {
+            State::Connecting { began } if now >= began + connect_timeout => {
                 (began, Progress::Ends(Outcome::Silent))
             }
             State::Connecting { began } if !is_reached => {
                 let next_syn = now - began + FIRST_RETRANSMISSION;
-                (began, Progress::Waits(next_syn.min(began + check.key.connect_timeout - now)))
+                (began, Progress::Waits(next_syn.min(began + connect_timeout - now)))
             }
             State::Connecting { began } | State::AwaitingReply { began } if is_reached && is_refused => {
-                (began, Progress::Ends(Outcome::Rejected))
+                (began, Progress::Ends(refusal))
             }
             State::Connecting { began } => {
                 check.state = State::AwaitingReply { began };

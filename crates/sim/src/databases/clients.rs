@@ -4,15 +4,16 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
 use phalanx_control::overrides::{OverrideRequest, OverrideValue, Subject};
+use phalanx_flow::BackendId;
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::Traffic;
 use phalanx_verdicts::{needs_every_choice, route};
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 
-use super::World;
 use super::member::index_of;
 use super::scenario::Database;
+use super::{Planted, World};
 
 /// The clients keep this many connections to each server open.
 const POOL_SIZE: usize = 12;
@@ -86,15 +87,16 @@ impl World<'_> {
 
         let Some(process) = self.machines[owner].process.as_mut() else { return Attempt::Ignored };
         let service = &process.services.served[0];
-        let usable = &process.selection.usable[0];
-        if usable.is_empty() {
-            return if process.selection.health.refuses(service.key()) {
-                Attempt::Refused(owner)
-            } else {
-                Attempt::Ignored
-            };
+        let mut usable: Vec<BackendId> =
+            process.selection.usable[0].iter().map(|backend| backend.id).collect();
+        if usable.is_empty() && self.planted == Some(Planted::SpareUsedAtOnce) {
+            let ids = service.backends.iter().map(|backend| service.backend_id(backend));
+            usable.extend(ids.filter(|id| process.selection.health.is_withheld(service.key(), *id)));
         }
-        let chosen = usable[hash as usize % usable.len()].id;
+        if usable.is_empty() {
+            return if process.selection.refusing[0] { Attempt::Refused(owner) } else { Attempt::Ignored };
+        }
+        let chosen = usable[hash as usize % usable.len()];
         let server = self.scenario.server_at(chosen.ip()).expect("a server");
         let route = route(service, &service.backends[server]);
         let last_pass = process
@@ -126,21 +128,18 @@ impl World<'_> {
         Attempt::Connected { member: owner, server }
     }
 
-    /// Has a member reset the connections that it owns, if it evicts their server and reaches their clients.
+    /// Has a member reset the connections that it holds, if it evicts their server and reaches their clients.
     pub(super) fn reset_connections(&mut self, member: usize) {
-        let Some(process) = self.machines[member].active().filter(|_| self.truth.reaches_router(member))
-        else {
+        if self.machines[member].active().is_none() || !self.truth.reaches_router(member) {
             return;
-        };
-        let evicted = process.failed.iter().flat_map(|failed| &failed.evicted);
-        let evicted: Vec<usize> =
-            evicted.filter_map(|backend| self.scenario.server_at(backend.ip())).collect();
+        }
+        let evicted = self.evicted_servers(member);
         let site = self.truth.hosts[member].site;
         let (reset, kept): (Vec<Connection>, _) =
             std::mem::take(&mut self.connections).into_iter().partition(|open| {
                 open.site == site
                     && evicted.contains(&open.server)
-                    && self.holders(member, open.hash).first() == Some(&member)
+                    && self.holders(member, open.hash).iter().take(2).any(|holder| *holder == member)
             });
         self.connections = kept;
         for connection in reset {
@@ -153,8 +152,6 @@ impl World<'_> {
         if self.scenario.database == Database::Spares {
             return;
         }
-        let clock = self.clock();
-        let wall_ms = self.now.as_millis() as u64;
         for server in 0..self.truth.servers.len() {
             let has_returned = self.truth.servers[server].runs && !self.truth.is_false_primary(server);
             let is_due =
@@ -167,21 +164,32 @@ impl World<'_> {
             else {
                 continue;
             };
-            let machine = &mut self.machines[member];
-            let Some(process) = machine.process.as_mut() else { continue };
-            let service = &machine.file.services[0];
-            let undrain = OverrideRequest {
-                subject: Subject::Backend(service.key(), service.backends[server].key()),
-                value: OverrideValue::File,
-                author: "operator".to_owned(),
-                lasts: None,
-                deadline: None,
-            };
-            process.overrides.set(clock, wall_ms, machine.file.member.id, vec![undrain]);
-            process.overrides.share();
             self.log(|| format!("-- an operator undrains s{} on m{}", server + 1, member + 1));
+            self.set_override(member, server, OverrideValue::File, "operator");
             self.reconcile(member);
         }
+    }
+
+    /// Sets an override of a server on a member, which shares it.
+    pub(super) fn set_override(&mut self, member: usize, server: usize, value: OverrideValue, author: &str) {
+        let clock = self.clock();
+        let machine = &mut self.machines[member];
+        let Some(process) = machine.process.as_mut() else { return };
+        let service = &machine.file.services[0];
+        let subject = Subject::Backend(service.key(), service.backends[server].key());
+        let request =
+            OverrideRequest { subject, value, author: author.to_owned(), lasts: None, deadline: None };
+        process.overrides.set(clock, self.now.as_millis() as u64, machine.file.member.id, vec![request]);
+        process.overrides.share();
+    }
+
+    /// Returns the servers whose connections a member resets.
+    pub(super) fn evicted_servers(&self, member: usize) -> Vec<usize> {
+        let failed = self.machines[member].process.iter().flat_map(|process| &process.failed);
+        failed
+            .flat_map(|failed| &failed.evicted)
+            .filter_map(|backend| self.scenario.server_at(backend.ip()))
+            .collect()
     }
 
     /// Returns the members that may hold a connection, best first, as `member` sees them. Suspected members are skipped.

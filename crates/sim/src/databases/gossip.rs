@@ -220,6 +220,6 @@ impl World<'_> {
         let cluster = ClusterView::new(&view, gossip.directory.as_ref().map_or(&[], Directory::remote));
         gossip.peers = Peers { view, cluster: Arc::new(cluster), lost: gossip.lost.clone() };
         let peers = gossip.peers.clone();
-        self.with_verdicts(member, |verdicts, _| verdicts.handle_peers(peers));
+        self.with_verdicts(member, |verdicts, context| verdicts.handle_peers(context, peers));
     }
 }

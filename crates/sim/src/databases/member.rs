@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use phalanx_config::keys::{ClusterKey, KeyFileError};
 use phalanx_config::{Config, Environment};
-use phalanx_control::overrides::{OverrideEvent, OverrideExchange, Overrides};
+use phalanx_control::overrides::{Cause, OverrideEvent, OverrideExchange, OverrideValue, Overrides};
 use phalanx_control::{ClientPackets, FailedBackends};
-use phalanx_fitness::{Contact, Evidence, Outage, Queries, Reports, Silences, Verdict, judge};
+use phalanx_fitness::{Contact, Evidence, Isolation, Outage, Queries, Reports, Silences, Verdict, judge};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Totals;
 use phalanx_services::{Configured, Effective};
@@ -101,8 +101,11 @@ pub(super) const fn index_of(id: MemberId) -> usize {
 }
 
 impl Machine {
-    pub(super) fn new(scenario: &Scenario, member: usize, _planted: Option<Planted>) -> Self {
-        let text = scenario.file(member);
+    pub(super) fn new(scenario: &Scenario, member: usize, planted: Option<Planted>) -> Self {
+        let mut text = scenario.file(member);
+        if planted == Some(Planted::SinglePrimaryIgnored) {
+            text = text.replace("single_primary", "primary_only");
+        }
         let file = Config::parse(Path::new("phalanx.toml"), &text, &AnyHost)
             .unwrap_or_else(|errors| panic!("{errors:?}\n{text}"));
         Self { file, stored: Overrides::default(), life: 0, process: None, paused: None }
@@ -138,7 +141,6 @@ impl World<'_> {
             checks.push(Check::new(key, subscribers.remove(0), server));
         }
         let first = Selection::first(clock, &services);
-        let check_count = checks.len();
         self.machines[member].process = Some(Process {
             gossip,
             requests: Requests::default(),
@@ -163,9 +165,7 @@ impl World<'_> {
         self.handle_input(member, Input::Rebuilt(Box::new(first)));
         let first_tick = TICK.mul_f64(self.rng.random());
         self.send(first_tick, member, Input::Tick);
-        for index in 0..check_count {
-            self.begin_check(member, index);
-        }
+        self.begin_checks(member);
     }
 
     pub(super) fn stop_member(&mut self, member: usize) {
@@ -201,7 +201,8 @@ impl World<'_> {
         let now = self.clock();
         let wall_ms = self.now.as_millis() as u64;
         let Some(process) = self.machines[member].process.as_mut() else { return };
-        let traffic = || process.traffic.clone();
+        let is_counted = self.planted != Some(Planted::ConnectionsNotCounted);
+        let traffic = || if is_counted { process.traffic.clone() } else { Totals::default() };
         input(
             &mut process.verdicts,
             &mut Context { now, wall_ms, overrides: &mut process.overrides, traffic: &traffic },
@@ -211,13 +212,23 @@ impl World<'_> {
         for output in outputs {
             match output {
                 Output::Reselect => {}
+                Output::EndEvictions(next) => {
+                    let in_force =
+                        self.machines[member].process.iter_mut().flat_map(|process| &mut process.failed);
+                    for (failed, next) in in_force.zip(next) {
+                        failed.evicted.retain(|backend| next.evicted.contains(backend));
+                    }
+                }
                 Output::Changed(change) => {
                     let server = self.scenario.server_at(change.backend.ip()).expect("a server");
                     self.log(|| format!("m{} finds s{} {:?}", member + 1, server + 1, change.after));
                 }
                 Output::CheckNow(key) => self.request_check(member, &key),
-                Output::AskVotes(question, peers, backends) => {
-                    self.ask(member, &peers, &Request::Votes(question, backends))
+                Output::RestartChecks => self.begin_checks(member),
+                Output::AskVotes(peer, backends) => self.ask(member, &[peer], &Request::Votes(backends)),
+                Output::WithdrawVotes(..) if self.planted == Some(Planted::VotesNotWithdrawn) => {}
+                Output::WithdrawVotes(peers, backends) => {
+                    self.ask(member, &peers, &Request::WithdrawVotes(backends))
                 }
                 Output::AskResults(peer) => self.ask(member, &[peer], &Request::Results),
             }
@@ -226,6 +237,9 @@ impl World<'_> {
 
     pub(super) fn handle_pause(&mut self, member: usize, length: Duration) {
         self.log(|| format!("m{} notices a pause of {length:.1?}", member + 1));
+        if self.planted != Some(Planted::PauseIgnored) {
+            self.with_verdicts(member, |verdicts, context| verdicts.handle_pause(context, length));
+        }
     }
 
     /// Judges a member by what it observes and what its `peers` report.
@@ -248,6 +262,9 @@ impl World<'_> {
         let has_backends_on_lan = self.scenario.seed.is_multiple_of(2) && !witnesses.is_empty();
         contact.hears_backends_lan = has_backends_on_lan && has_carrier && !is_router_silent;
         process.outage = process.verdicts.outage(clock);
+        if self.planted == Some(Planted::FirstPassDemotes) {
+            process.outage.failed_checks.clear();
+        }
         let evidence = Evidence {
             local: id_of(member),
             view: &view,
@@ -256,11 +273,11 @@ impl World<'_> {
             outage: &process.outage,
             contact,
         };
-        let verdict = judge(clock, &evidence, peers, &process.fitness);
+        let mut verdict = judge(clock, &evidence, peers, &process.fitness);
         let query = process.queries.poll_query(clock, &evidence);
         let isolation = verdict.isolation;
         let is_demoted = verdict.flows.better().is_some();
-        let before = std::mem::replace(&mut process.fitness, verdict);
+        let before = std::mem::replace(&mut process.fitness, verdict.clone());
         if is_demoted != before.flows.better().is_some() {
             let weight = process.fitness.flows.weight(process.gossip.metadata.weight);
             let metadata = phalanx_membership::Metadata { weight, ..process.gossip.metadata.clone() };
@@ -270,7 +287,10 @@ impl World<'_> {
         if isolation != before.isolation {
             self.log(|| format!("m{} judges itself {isolation:?}", member + 1));
         }
-        self.with_verdicts(member, |verdicts, _| verdicts.handle_isolation(isolation));
+        if self.planted == Some(Planted::CutIgnored) && isolation == Isolation::CutOff {
+            verdict.isolation = Isolation::Unsure;
+        }
+        self.with_verdicts(member, |verdicts, context| verdicts.handle_fitness(context, &verdict));
         if let Some((members, query)) = query {
             self.ask(member, &members, &Request::Serves(query.services));
         }
@@ -284,7 +304,10 @@ impl World<'_> {
         if self.truth.reaches_router(member) {
             process.router_heard_at = self.now;
         }
-        process.client_packets.sample(clock, process.link_packets + process.own_packets, None);
+        let may_be_cut_off = process.misses_members() || process.gossip.peers.view.members.len() == 1;
+        let reads_links = may_be_cut_off && self.planted != Some(Planted::OwnPacketsCount);
+        let of_links = Some(process.link_packets).filter(|_| reads_links);
+        process.client_packets.sample(clock, process.link_packets + process.own_packets, of_links);
         process.overrides.handle_timeout(clock);
         self.with_verdicts(member, |verdicts, context| verdicts.handle_timeout(context, Paths::default()));
         self.judge_fitness(member, &Reports::default());
@@ -338,6 +361,13 @@ impl World<'_> {
         process.selection = selection;
         process.failed = failed;
         self.log_selection(member);
+        if self.planted == Some(Planted::DrainsOnVoteAlone) {
+            for server in self.evicted_servers(member) {
+                if !self.drains(member, server) {
+                    self.set_override(member, server, OverrideValue::Drain, Cause::Failure.author());
+                }
+            }
+        }
         self.reset_connections(member);
     }
 

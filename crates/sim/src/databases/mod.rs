@@ -115,7 +115,10 @@ impl World<'_> {
                 self.run_operator();
             }
             Event::Resume(member) => {
-                for input in self.machines[member].paused.take().into_iter().flatten() {
+                let waiting = self.machines[member].paused.take();
+                // The packet path has no lease until the membership has run, and has noticed the pause.
+                self.drive_gossip(member);
+                for input in waiting.into_iter().flatten() {
                     self.handle_input(member, input);
                 }
             }

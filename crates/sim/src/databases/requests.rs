@@ -8,10 +8,10 @@ use phalanx_control::peer_replies::{NoReply, Replies};
 use phalanx_fitness::Serves;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
-use phalanx_verdicts::{Question, ServiceBackend, Vote};
+use phalanx_verdicts::{ServiceBackend, Vote};
 
-use super::World;
 use super::member::{Input, id_of, index_of};
+use super::{Planted, World};
 
 /// The daemon's time limits for a reply, and for a connection on which nothing arrives.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,7 +35,8 @@ struct Pending {
 #[derive(Clone)]
 pub(super) enum Request {
     Overrides(WireOverrides),
-    Votes(Question, Vec<ServiceBackend>),
+    Votes(Vec<ServiceBackend>),
+    WithdrawVotes(Vec<ServiceBackend>),
     Results,
     Serves(Vec<ServiceKey>),
 }
@@ -137,16 +138,29 @@ impl World<'_> {
         }
     }
 
-    fn answer(&mut self, member: usize, _from: usize, request: Request) -> Option<Reply> {
+    fn answer(&mut self, member: usize, from: usize, request: Request) -> Option<Reply> {
         let clock = self.clock();
-        let process = self.machines[member].process.as_ref()?;
+        let process = self.machines[member].process.as_mut()?;
         Some(match request {
             Request::Overrides(received) => {
                 self.merge_overrides(member, received);
                 Reply::Overrides(self.machines[member].process.as_ref()?.overrides.overrides().to_wire(clock))
             }
-            Request::Votes(_, asked) => {
+            Request::Votes(asked) if self.planted == Some(Planted::VotesNotWithdrawn) => {
+                let results = process.verdicts.results();
+                let vote = |backend| {
+                    if results.contains(&(backend, false)) { Vote::Unhealthy } else { Vote::NotUnhealthy }
+                };
+                Reply::Votes(asked.into_iter().map(vote).collect())
+            }
+            Request::Votes(asked) => {
                 Reply::Votes(process.verdicts.votes(clock, process.overrides.overrides(), &asked))
+            }
+            Request::WithdrawVotes(backends) => {
+                self.with_verdicts(member, |verdicts, context| {
+                    verdicts.handle_withdrawal(context, id_of(from), &backends)
+                });
+                return None;
             }
             Request::Results => Reply::Results(process.verdicts.results()),
             Request::Serves(asked) => Reply::Serves(
@@ -166,13 +180,19 @@ impl World<'_> {
                     }
                 }
             }
-            Request::Votes(question, _) => {
-                let replies =
-                    typed(replies, |reply| if let Reply::Votes(votes) = reply { Some(votes) } else { None });
-                self.with_verdicts(member, |verdicts, context| {
-                    verdicts.handle_votes(context, question, &replies)
-                });
+            Request::Votes(asked) => {
+                for (peer, mut reply) in
+                    typed(replies, |reply| if let Reply::Votes(votes) = reply { Some(votes) } else { None })
+                {
+                    if reply.is_err() && self.planted == Some(Planted::SilenceConsents) {
+                        reply = Ok(vec![Vote::Unhealthy; asked.len()]);
+                    }
+                    self.with_verdicts(member, |verdicts, context| {
+                        verdicts.handle_votes(context, peer, reply)
+                    });
+                }
             }
+            Request::WithdrawVotes(_) => {}
             Request::Results => {
                 let replies =
                     typed(

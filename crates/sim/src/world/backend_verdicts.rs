@@ -106,9 +106,10 @@ impl BackendVerdicts {
         input(&mut self.verdicts, &mut context)
     }
 
-    pub(super) fn handle_view(&mut self, view: &Arc<View>) {
+    pub(super) fn handle_view(&mut self, clock: Instant, view: &Arc<View>) {
         let cluster = Arc::new(ClusterView::from(&**view));
-        self.verdicts.handle_peers(Peers { view: Arc::clone(view), cluster, lost: self.lost.clone() });
+        let peers = Peers { view: Arc::clone(view), cluster, lost: self.lost.clone() };
+        self.with(clock, |verdicts, context| verdicts.handle_peers(context, peers));
     }
 
     /// Replaces the services with those of the node's configuration and overrides. A new backend's first check has the
@@ -185,7 +186,7 @@ impl BackendVerdicts {
     /// Selects the backends, and passes them to the packet path. Returns the time of the next step of a slow start.
     pub(super) fn install(&mut self, clock: Instant, control: &mut Control) -> Option<Instant> {
         let (selection, _) = self.select(clock);
-        selection.install(clock, &self.services.served, &self.failed, control);
+        selection.install(clock, &self.failed, control);
         selection.slow_start.poll_timeout()
     }
 }

@@ -10,7 +10,7 @@ use phalanx_control::peer_replies::{NoReply, Replies};
 use phalanx_fitness::{Evidence, Isolation, Outage, Queries, Reports, Serves, Verdict, judge};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::{BackendKey, ServiceKey};
-use phalanx_verdicts::{Output, Paths, Question, ServiceBackend, Vote};
+use phalanx_verdicts::{Output, Paths, ServiceBackend, Vote};
 
 use super::World;
 use super::event::Event;
@@ -49,7 +49,8 @@ struct Pending {
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
     Overrides(WireOverrides),
-    Votes(Question, Vec<ServiceBackend>),
+    Votes(Vec<ServiceBackend>),
+    WithdrawVotes(Vec<ServiceBackend>),
     Serves(Vec<ServiceKey>),
 }
 
@@ -140,7 +141,7 @@ impl World {
                 self.coordination_turn(at);
             }
             Input::Request { from, life, number, request } => {
-                if let Some(reply) = self.answer(at, request).filter(|_| self.linked(at, from)) {
+                if let Some(reply) = self.answer(at, from, request).filter(|_| self.linked(at, from)) {
                     let late = self.latency_between(at, from) + self.nodes[at].slow;
                     self.send_input(
                         late,
@@ -192,7 +193,7 @@ impl World {
         own.verdict = judge(clock, &evidence, &std::mem::take(&mut own.reports), &own.verdict);
         let query = own.queries.poll_query(clock, &evidence);
         process.control.set_cut_off(own.verdict.isolation == Isolation::CutOff);
-        process.backends.verdicts.handle_isolation(own.verdict.isolation);
+        process.backends.with(clock, |verdicts, context| verdicts.handle_fitness(context, &own.verdict));
         if let Some((members, query)) = query {
             self.ask(at, &members, &Request::Serves(query.services));
         }
@@ -222,8 +223,9 @@ impl World {
         self.send_input(timeout, at, life, Input::Timeout { number });
     }
 
-    fn answer(&mut self, at: usize, request: Request) -> Option<Reply> {
+    fn answer(&mut self, at: usize, from: usize, request: Request) -> Option<Reply> {
         let fault = self.settings.fault;
+        let sender = self.nodes[from].id;
         let clock = self.nodes[at].clock(self.epoch, self.now);
         let process = self.nodes[at].process.as_mut()?;
         let own = &mut process.backends;
@@ -234,11 +236,15 @@ impl World {
                 own.overrides.handle_request(clock, received);
                 Some(Reply::Overrides(own.overrides.overrides().to_wire(clock)))
             }
-            Request::Votes(_, asked) if fault == Some(Fault::VotesForged) => {
+            Request::Votes(asked) if fault == Some(Fault::VotesForged) => {
                 Some(Reply::Votes(vec![Vote::Unhealthy; asked.len()]))
             }
-            Request::Votes(_, asked) => {
+            Request::Votes(asked) => {
                 Some(Reply::Votes(own.verdicts.votes(clock, own.overrides.overrides(), &asked)))
+            }
+            Request::WithdrawVotes(backends) => {
+                own.with(clock, |verdicts, context| verdicts.handle_withdrawal(context, sender, &backends));
+                None
             }
             Request::Serves(asked) => {
                 let reaches_clients = process.observer.reaches_clients == Some(true);
@@ -264,13 +270,15 @@ impl World {
                     .into_iter()
                     .for_each(|(peer, reply)| process.backends.overrides.handle_reply(clock, peer, reply));
             }
-            Request::Votes(question, _) => {
+            Request::Votes(_) => {
                 let of = |reply| if let Reply::Votes(votes) = reply { Some(votes) } else { None };
-                let replies = typed(replies, of);
-                process
-                    .backends
-                    .with(clock, |verdicts, context| verdicts.handle_votes(context, question, &replies));
+                for (peer, reply) in typed(replies, of) {
+                    process
+                        .backends
+                        .with(clock, |verdicts, context| verdicts.handle_votes(context, peer, reply));
+                }
             }
+            Request::WithdrawVotes(_) => {}
             Request::Serves(_) => {
                 let of = |reply| if let Reply::Serves(serves) = reply { Some(serves) } else { None };
                 own.reports = own.queries.handle_replies(typed(replies, of));
@@ -300,12 +308,14 @@ impl World {
             self.nodes[at].process.as_mut().and_then(|process| process.backends.verdicts.poll_output())
         {
             match output {
-                Output::Reselect => self.select_backends(at),
-                Output::AskVotes(question, peers, backends) => {
-                    self.ask(at, &peers, &Request::Votes(question, backends))
+                // A new selection takes no time here.
+                Output::Reselect | Output::EndEvictions(_) => self.select_backends(at),
+                Output::AskVotes(peer, backends) => self.ask(at, &[peer], &Request::Votes(backends)),
+                Output::WithdrawVotes(peers, backends) => {
+                    self.ask(at, &peers, &Request::WithdrawVotes(backends))
                 }
                 // The schedule says when checks end, and each backend has a result from the start.
-                Output::Changed(_) | Output::CheckNow(_) | Output::AskResults(_) => {}
+                Output::Changed(_) | Output::CheckNow(_) | Output::RestartChecks | Output::AskResults(_) => {}
             }
         }
     }

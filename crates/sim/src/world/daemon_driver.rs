@@ -325,13 +325,14 @@ impl World {
     /// Tells a member's verdicts whether a peer is confirmed dead.
     fn note_lost(&mut self, at: usize, peer: phalanx_flow::MemberId, is_lost: bool) {
         let site = self.node_of(peer).map(|peer| self.nodes[peer].site.clone()).unwrap_or_default();
+        let clock = self.nodes[at].clock(self.epoch, self.now);
         let Some(process) = self.nodes[at].process.as_mut() else { return };
         if is_lost {
             process.backends.lost.insert(peer, LostMember { site, is_remote: false });
         } else {
             process.backends.lost.remove(&peer);
         }
-        process.backends.handle_view(process.control.view());
+        process.backends.handle_view(clock, process.control.view());
     }
 
     fn view(&mut self, at: usize, view: Arc<View>) {
@@ -346,7 +347,7 @@ impl World {
         }
         let Some(process) = self.nodes[at].process.as_mut() else { return };
         process.control.handle_view(clock, Arc::clone(&view));
-        process.backends.handle_view(&view);
+        process.backends.handle_view(clock, &view);
         let gone: Vec<usize> = process
             .links
             .keys()

@@ -5,6 +5,7 @@ mod balance;
 mod catalog;
 mod chaos;
 mod coordination;
+mod databases;
 mod random_seeds;
 mod service_features;
 mod sites;

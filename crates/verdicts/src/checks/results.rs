@@ -41,6 +41,16 @@ pub enum Outcome {
     NotRun,
 }
 
+/// What a backend's latest check has shown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Latest {
+    Passed,
+    Rejected,
+    Silent,
+    /// The backend has not replied since the member started, was cut off or was paused.
+    Outdated,
+}
+
 /// One service's state of a checked backend. Services that share a check each have their own.
 ///
 /// Whoever runs the check records its results here. A result that changes nothing then wakes no other thread.
@@ -80,7 +90,7 @@ impl Subscriber {
     }
 }
 
-/// A backend's health changed.
+/// A backend's health has changed, or at least its latest result has. In that case `before` equals `after`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthChange {
     /// The service that the backend belongs to.
@@ -110,6 +120,11 @@ pub struct BackendCheck {
     pub last_bad: String,
     /// The start of the last successful check, if any. The backend was alive at some point after this time.
     pub last_success_at: Option<Instant>,
+    /// The start of the first successful check since the last failure. `None` while checks fail, and after the member has been
+    /// cut off or paused.
+    pub(crate) passing_since: Option<Instant>,
+    /// The start of the last failed check, if any.
+    pub(crate) last_failure_at: Option<Instant>,
     /// The end of the first failed check since the last success. `None` while checks succeed.
     pub failing_since: Option<Instant>,
     /// The latest check failed without a reply from the backend.
@@ -136,6 +151,8 @@ impl BackendCheck {
             bad: 0,
             last_bad: String::new(),
             last_success_at: None,
+            passing_since: None,
+            last_failure_at: None,
             failing_since: None,
             is_silent: false,
             last_reply_at: None,
@@ -157,6 +174,19 @@ impl BackendCheck {
         matches!(self.health(), Health::Healthy | Health::Unhealthy) && self.tracker.is_undecided()
     }
 
+    /// Returns what the latest check has shown.
+    pub(crate) const fn latest(&self) -> Latest {
+        if self.tracker.awaits_reply() {
+            Latest::Outdated
+        } else if self.failing_since.is_none() {
+            Latest::Passed
+        } else if self.is_silent {
+            Latest::Silent
+        } else {
+            Latest::Rejected
+        }
+    }
+
     /// Returns why the backend is unhealthy: the most recent failure, and its likely cause if that is known.
     pub fn reason(&self) -> Option<String> {
         if self.health() != Health::Unhealthy {
@@ -172,6 +202,7 @@ impl BackendCheck {
     /// Records a check. Returns the change of health, if any.
     fn record(&mut self, checked: &Checked, thresholds: Thresholds) -> Option<HealthChange> {
         let Checked { began, ended, .. } = *checked;
+        let latest_before = self.latest();
         self.last_duration = Some(ended - began);
         let event = match checked.outcome {
             Outcome::Passed => Event::Passed,
@@ -181,21 +212,32 @@ impl BackendCheck {
         if event == Event::Passed {
             self.good += 1;
             self.last_success_at = Some(began);
+            self.passing_since.get_or_insert(began);
             self.failing_since = None;
             self.own_address = None;
         } else {
             self.bad += 1;
             self.last_bad.clone_from(&checked.reason);
             self.symptom = checked.symptom;
+            self.passing_since = None;
+            self.last_failure_at = Some(began);
             self.failing_since.get_or_insert(ended);
         }
         self.is_silent = event == Event::TimedOut;
         if !self.is_silent {
             self.last_reply_at = Some(began);
         }
-        let change = self.advance(event, thresholds)?;
+        let Some(change) = self.advance(event, thresholds) else {
+            return (self.latest() != latest_before).then(|| self.change_from(self.health()));
+        };
         self.down_since = (change.after == Health::Unhealthy).then_some(checked.wall_clock);
         Some(change)
+    }
+
+    /// Lets the next reply decide, because this member has been cut off or paused.
+    pub(crate) fn doubt(&mut self) {
+        self.passing_since = None;
+        self.advance(Event::Doubted, Thresholds { rise: 1, fall: 1 });
     }
 
     /// Sets whether the backend is used until its first check has a result. Returns the change of health, if any.
@@ -206,13 +248,14 @@ impl BackendCheck {
     fn advance(&mut self, event: Event, thresholds: Thresholds) -> Option<HealthChange> {
         let before = self.health();
         self.tracker = self.tracker.next(event, thresholds);
+        (self.health() != before).then(|| self.change_from(before))
+    }
+
+    fn change_from(&self, before: Health) -> HealthChange {
         let after = self.health();
-        if after == before {
-            return None;
-        }
         let passed = || (after == Health::Healthy).then(|| "health check passed".to_owned());
         let reason = self.reason().or_else(passed).unwrap_or_default();
-        Some(HealthChange { service: self.service, backend: self.backend, before, after, reason })
+        HealthChange { service: self.service, backend: self.backend, before, after, reason }
     }
 }
 

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! After the daemon's start a backend is `Starting`. Its first reply decides. A timeout or a peer's result makes it
-//! `Unknown`.
+//! `Unknown`. The first reply also decides after the member has been cut off or paused.
 
 /// The health of a backend whose service has a health check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +49,8 @@ pub(crate) enum Event {
     Rejected,
     /// A reload changed what the check tests, so earlier results no longer apply.
     CheckChanged,
+    /// The member has been cut off or paused, so the backend may have changed unnoticed.
+    Doubted,
     /// There is no result of this member's own, and the backend is assumed to be usable or not.
     Assumed { usable: bool },
 }
@@ -88,6 +90,11 @@ impl Tracker {
         self.health
     }
 
+    /// Returns true until the backend has replied to a check since the start, or since [`Event::Doubted`].
+    pub(crate) const fn awaits_reply(self) -> bool {
+        self.next_reply_decides
+    }
+
     /// Returns true if the latest result differs from the state, or the state is not decided.
     pub(crate) const fn is_undecided(self) -> bool {
         self.streak > 0 || !matches!(self.health, Health::Healthy | Health::Unhealthy)
@@ -96,7 +103,7 @@ impl Tracker {
     /// Returns the backend's health state after `event`.
     #[must_use]
     pub(crate) fn next(self, event: Event, Thresholds { rise, fall }: Thresholds) -> Self {
-        use Event::{Assumed, CheckChanged, Passed, Rejected, TimedOut};
+        use Event::{Assumed, CheckChanged, Doubted, Passed, Rejected, TimedOut};
         use Health::{Healthy, Starting, Unhealthy, Unknown};
         let count = |needed, then| match self.streak.saturating_add(1) {
             streak if streak < needed => Self { streak, ..self },
@@ -104,17 +111,19 @@ impl Tracker {
         };
         let unknown = |in_use| Self { health: Unknown { in_use }, ..self };
         match (self.health, event) {
+            (_, Doubted) => Self { next_reply_decides: true, ..self },
             (Starting, Assumed { usable }) => unknown(usable),
             (Starting, CheckChanged) | (_, Assumed { .. }) => self,
             (Starting, Passed | TimedOut | Rejected) => unknown(false).next(event, Thresholds { rise, fall }),
             (Unknown { .. } | Healthy, Passed) => Self::new(Healthy),
-            (Unknown { .. }, Rejected) if self.next_reply_decides => Self::new(Unhealthy),
+            (Unknown { .. } | Healthy, Rejected) if self.next_reply_decides => Self::new(Unhealthy),
             (Unknown { .. } | Healthy, TimedOut | Rejected) => count(fall, Unhealthy),
             (Unknown { .. }, CheckChanged) => Self::new(self.health),
             (Healthy, CheckChanged) => Self::IN_USE,
             (Unhealthy, Passed) if self.next_reply_decides => Self::new(Healthy),
             (Unhealthy, Passed) => count(rise, Healthy),
-            (Unhealthy, TimedOut | Rejected) => Self::new(Unhealthy),
+            (Unhealthy, TimedOut) => Self { streak: 0, ..self },
+            (Unhealthy, Rejected) => Self::new(Unhealthy),
             // The operator may just have corrected the check, but the backend stays out until it passes.
             (Unhealthy, CheckChanged) => Self { next_reply_decides: true, ..Self::new(Unhealthy) },
         }
@@ -129,7 +138,7 @@ mod tests {
     const UNHEALTHY: Tracker = Tracker::new(Health::Unhealthy);
 
     /// Returns the state after each event, with `rise = 2` and `fall = 3`. Events: `+` passed, `-` timed out, `x`
-    /// rejected, `c` check changed, `u` assumed usable, `n` assumed not usable. States: `s` starting, `H` healthy, `U` unhealthy, `i` unknown and in use, `w` unknown and waiting.
+    /// rejected, `c` check changed, `d` doubted, `u` assumed usable, `n` assumed not usable. States: `s` starting, `H` healthy, `U` unhealthy, `i` unknown and in use, `w` unknown and waiting.
     fn walk(mut tracker: Tracker, events: &str) -> String {
         let step = |event| {
             let event = match event {
@@ -137,6 +146,7 @@ mod tests {
                 '-' => Event::TimedOut,
                 'x' => Event::Rejected,
                 'u' | 'n' => Event::Assumed { usable: event == 'u' },
+                'd' => Event::Doubted,
                 _ => Event::CheckChanged,
             };
             tracker = tracker.next(event, Thresholds { rise: 2, fall: 3 });
@@ -193,7 +203,17 @@ mod tests {
         assert_eq!(walk(HEALTHY, "--cxxx"), "HHiiiU");
         assert_eq!(walk(Tracker::ADDED, "--c--+"), "wwwwwH");
         assert_eq!(walk(UNHEALTHY, "c+"), "UH");
-        assert_eq!(walk(UNHEALTHY, "c-++"), "UUUH");
+        assert_eq!(walk(UNHEALTHY, "cx++"), "UUUH");
+    }
+
+    #[test]
+    fn first_reply_after_a_doubt_decides() {
+        assert_eq!(walk(HEALTHY, "dx++"), "HUUH");
+        assert_eq!(walk(HEALTHY, "d+xx"), "HHHH");
+        assert_eq!(walk(HEALTHY, "d---"), "HHHU");
+        assert_eq!(walk(UNHEALTHY, "d--+"), "UUUH");
+        assert_eq!(walk(UNHEALTHY, "dx++"), "UUUH");
+        assert_eq!(walk(UNHEALTHY, "--++"), "UUUH", "negative control");
     }
 
     #[test]

@@ -1,59 +1,71 @@
-//! Decides which failed backends stay drained (`on_recovery = "manual"`).
+//! Decides which failed backends are drained with `on_recovery = "manual"`, and keeps their substitutes waiting until then.
+//!
+//! ```text
+//!   in use ── fails its checks ─► replaced: SYNs are ignored ── all agree, and a sibling has outlived it ─► drained
+//!      ▲                                  │                                                                    │
+//!      └────────── passes again ──────────┘                                               the substitute is in use
+//! ```
+//! A member that gave the substitute a connection before the drain would make a second writer, if only its own path had failed.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use phalanx_config::{OnRecovery, ServiceSpec};
-use phalanx_control::overrides::{Cause, OverrideRequest, OverrideValue, Overrides, Subject};
-use phalanx_forwarder::BackendKey;
+use phalanx_config::{BackendSpec, OnRecovery, ServiceSpec, Spares};
+use phalanx_control::overrides::{OverrideValue, Overrides, Subject};
+use phalanx_flow::BackendId;
+use phalanx_forwarder::{BackendKey, ServiceKey};
 
-use crate::{BackendCheck, Health, HealthTable, ServiceBackend};
+use crate::{BackendCheck, Checks, Health, HealthTable, ServiceBackend};
 
-/// The backends that this member would drain, until the members agree.
+/// The backends of the services with manual recovery that are in use, and those that have failed.
 #[derive(Default)]
 pub(crate) struct ManualRecovery {
-    /// They have failed while in use. A standby that never passed its check is not among them, so that it can still be
-    /// promoted.
-    failed: BTreeSet<ServiceBackend>,
-    /// For those of them that a sibling has outlived, the number of their failed checks at that time.
-    outlived_at: HashMap<ServiceBackend, u64>,
+    /// The backends that take a service's connections, or did until they failed.
+    in_use: BTreeMap<ServiceKey, BTreeSet<BackendKey>>,
+    /// The backends that have failed after they were usable, and are not drained yet. A replica that has never passed its check
+    /// is not among them, so that it can still be promoted.
+    failed: BTreeMap<ServiceBackend, Failed>,
 }
 
-/// What the checks of one backend have shown.
-pub(crate) struct CheckHistory {
-    /// The backend.
-    pub(crate) backend: ServiceBackend,
-    /// The number of its failed checks.
-    pub(crate) failures: u64,
-    /// The end of the first failed check since one passed.
-    pub(crate) failing_since: Option<Instant>,
-    /// When a check last passed.
-    pub(crate) last_success_at: Option<Instant>,
+/// A backend that this member would drain.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Failed {
+    /// The positions of its service, and of the backend in it.
+    pub(crate) service: usize,
+    pub(crate) backend: usize,
+    /// Since when substitutes have waited for its drain.
+    pub(crate) is_awaited_since: Option<Instant>,
+    /// It is a spare that no client needs yet.
+    is_idle: bool,
 }
 
-impl From<&BackendCheck> for CheckHistory {
-    fn from(check: &BackendCheck) -> Self {
-        Self {
-            backend: (check.service, BackendKey::of(&check.backend)),
-            failures: check.bad,
-            failing_since: check.failing_since,
-            last_success_at: check.last_success_at,
-        }
-    }
+/// What a failed backend's siblings say about its drain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Siblings {
+    /// One has outlived it, or has no check that could show otherwise.
+    OutlivedIt,
+    /// None has yet. A fault of all backends, such as a switch's reboot, must drain none.
+    NotYet,
+    /// There is none that this member checks, so only all members together can tell its failure from their own.
+    Absent,
 }
 
 impl ManualRecovery {
-    /// The backends on which the members must agree.
-    pub(crate) const fn failed(&self) -> &BTreeSet<ServiceBackend> {
-        &self.failed
+    /// Iterates over the failed backends that are drained once the members agree.
+    pub(crate) fn failed(&self) -> impl Iterator<Item = (&ServiceBackend, &Failed)> {
+        self.failed.iter().filter(|(_, failed)| !failed.is_idle)
     }
 
-    /// Counts a backend as having been in use, because a spare has taken its place. [`Self::update`] must follow.
-    pub(crate) fn handle_replaced(&mut self, backend: ServiceBackend) {
-        self.failed.insert(backend);
+    /// Returns the selected backends that must wait, because those that they would replace are not drained yet.
+    pub(crate) fn waiting_substitutes(&self, service: &ServiceSpec, health: &HealthTable) -> Vec<BackendId> {
+        let selected = selected(service, health);
+        if self.replaced(service, health, &selected).is_empty() {
+            return Vec::new();
+        }
+        selected.into_iter().map(|index| service.backend_id(&service.backends[index])).collect()
     }
 
-    /// Takes this member's own results, which follow `before`.
+    /// Takes the health that is now in force, which follows `before`.
     pub(crate) fn update(
         &mut self,
         now: Instant,
@@ -62,57 +74,150 @@ impl ManualRecovery {
         health: &HealthTable,
         overrides: &Overrides,
     ) {
-        let earlier = std::mem::take(&mut self.failed);
-        for service in services.iter().filter(|service| service.has_manual_recovery()) {
-            for backend in &service.backends {
-                let key = service.key();
+        let mut next = Self::default();
+        for (position, service) in
+            services.iter().enumerate().filter(|(_, service)| service.has_manual_recovery())
+        {
+            let key = service.key();
+            let selected = selected(service, health);
+            let replaced = self.replaced(service, health, &selected);
+            let drain_of = |backend: &BackendSpec| {
+                overrides
+                    .get(now, &Subject::Backend(key, backend.key()))
+                    .filter(|set| set.value == OverrideValue::Drain)
+            };
+            let is_provisional =
+                |backend: &BackendSpec| drain_of(backend).is_some_and(|set| set.is_provisional());
+
+            // A provisional drain may be cleared, and its substitute must then wait again.
+            let may_return =
+                |backend: &&BackendSpec| is_provisional(backend) || is_out_of_order(service, backend, health);
+            let kept =
+                service.backends.iter().filter(|backend| self.is_in_use(key, backend)).filter(may_return);
+            let kept: Vec<&BackendSpec> = kept.collect();
+            let is_settled = replaced.is_empty() && !kept.iter().any(|backend| is_provisional(backend));
+            let used = selected.iter().map(|index| &service.backends[*index]);
+            let used = used.filter(|backend| is_settled || self.is_in_use(key, backend));
+            next.in_use.insert(key, used.chain(kept).map(BackendSpec::key).collect());
+
+            for (index, backend) in service.backends.iter().enumerate() {
                 let id = service.backend_id(backend);
-                let is_manual =
-                    service.health_of(backend).is_some_and(|check| check.on_recovery == OnRecovery::Manual);
-                let was_in_use = earlier.contains(&(key, backend.key()))
-                    || before.get(key, id).is_some_and(Health::is_usable);
+                let earlier = self.failed.get(&(key, backend.key()));
+                let is_replaced = replaced.contains(&index);
+                let was_usable =
+                    earlier.is_some() || is_replaced || before.get(key, id).is_some_and(Health::is_usable);
                 // Once any member has set the drain, a later `undrain` must be the last word.
-                let set = overrides.get(now, &Subject::Backend(key, backend.key()));
-                let stays_drained =
-                    set.is_some_and(|set| set.value == OverrideValue::Drain && set.ends.is_none());
-                if is_manual && was_in_use && health.is_unhealthy(key, id) && !stays_drained {
-                    self.failed.insert((key, backend.key()));
+                let stays_drained = drain_of(backend).is_some_and(|set| set.ends.is_none());
+                if !is_manual(service, backend)
+                    || !was_usable
+                    || !health.is_unhealthy(key, id)
+                    || stays_drained
+                {
+                    continue;
                 }
+                let awaits_regular = replaced.iter().any(|other| !service.backends[*other].spare);
+                let is_needed = health.uses_spares(key)
+                    && !awaits_regular
+                    && (is_replaced || service.spares == Spares::All);
+                let failed = Failed {
+                    service: position,
+                    backend: index,
+                    is_awaited_since: is_replaced
+                        .then(|| earlier.and_then(|failed| failed.is_awaited_since).unwrap_or(now)),
+                    is_idle: backend.spare
+                        && service.on_members.is_none()
+                        && !self.is_in_use(key, backend)
+                        && !is_needed,
+                };
+                next.failed.insert((key, backend.key()), failed);
             }
         }
+        *self = next;
     }
 
-    /// Returns the drains of the failed backends on which the members agree.
-    ///
-    /// While a member is missing, this one may be the one that is cut off, and its drains would spread when it returns. It
-    /// then drains only a backend that still fails after another one of its service has passed a check.
-    pub(crate) fn poll_drains(
-        &mut self,
-        is_agreed: impl Fn(&ServiceBackend) -> bool,
-        is_member_missing: bool,
-        checks: impl FnOnce() -> Vec<CheckHistory>,
-    ) -> Vec<OverrideRequest> {
-        self.outlived_at.retain(|backend, _| self.failed.contains(backend));
-        let checks = if is_member_missing && !self.failed.is_empty() { checks() } else { Vec::new() };
-        let mut is_outlived = |backend: &ServiceBackend| {
-            let own = checks.iter().find(|check| check.backend == *backend)?;
-            let since = own.failing_since?;
-            checks
-                .iter()
-                .find(|sibling| sibling.backend.0 == backend.0 && sibling.last_success_at > Some(since))?;
-            // The first of two further checks may have begun too early.
-            Some(own.failures >= *self.outlived_at.entry(*backend).or_insert(own.failures) + 2)
-        };
-        let agreed = self.failed.extract_if(.., |backend| {
-            is_agreed(backend) && (!is_member_missing || is_outlived(backend) == Some(true))
-        });
-        let drain = |(service, backend)| OverrideRequest {
-            subject: Subject::Backend(service, backend),
-            value: OverrideValue::Drain,
-            author: Cause::Failure.author().to_owned(),
-            lasts: None,
-            deadline: None,
-        };
-        agreed.map(drain).collect()
+    /// Notes that this member has drained a backend.
+    pub(crate) fn handle_drained(&mut self, backend: &ServiceBackend) {
+        self.failed.remove(backend);
     }
+
+    /// Returns the positions of the undrained backends whose place the `selected` ones would take.
+    fn replaced(&self, service: &ServiceSpec, health: &HealthTable, selected: &[usize]) -> Vec<usize> {
+        let key = service.key();
+        let backends = &service.backends;
+        // The members elect the active one of their own servers.
+        let Some(&first) = selected.first().filter(|_| service.on_members.is_none()) else {
+            return Vec::new();
+        };
+        if selected.iter().any(|index| self.is_in_use(key, &backends[*index])) {
+            return Vec::new();
+        }
+        // Such a backend would displace the spare when it returns, even if this member has never seen it work.
+        let has_one_regular = backends.iter().filter(|backend| !backend.spare).count() == 1;
+        let comes_first = |index: usize| match backends[index].spare {
+            false => has_one_regular,
+            true => service.spares == Spares::First && index < first && !service.is_primary_only(),
+        };
+        let is_replaced = |index: &usize| {
+            let backend = &backends[*index];
+            is_out_of_order(service, backend, health)
+                && (self.is_in_use(key, backend) || backends[first].spare && comes_first(*index))
+        };
+        (0..backends.len()).filter(is_replaced).collect()
+    }
+
+    fn is_in_use(&self, service: ServiceKey, backend: &BackendSpec) -> bool {
+        self.in_use.get(&service).is_some_and(|in_use| in_use.contains(&backend.key()))
+    }
+}
+
+/// Returns whether another backend could serve while the one at position `failed` has not.
+pub(crate) fn siblings(service: &ServiceSpec, failed: usize, checks: &Checks) -> Siblings {
+    if service.backends.len() == 1 || service.on_members.is_some() {
+        return Siblings::Absent;
+    }
+    let result = |backend: &BackendSpec| checks.own_result(service.key(), service.backend_id(backend));
+    let backend = &service.backends[failed];
+    let (Some(own), Some(settings)) = (result(backend), service.health_of(backend)) else {
+        return Siblings::NotYet;
+    };
+    let has_outlived = |sibling: &BackendCheck| {
+        let (Some(failing_since), Some(passing_since)) = (own.failing_since, sibling.passing_since) else {
+            return false;
+        };
+        let has_passed_since = sibling.last_success_at.is_some_and(|began| began > failing_since);
+        let has_failed_too = own.last_success_at.is_none_or(|began| began < passing_since);
+        // After a common fault, the backend gets time to return too. A role check shows that it was replaced.
+        let grace = settings.interval * (settings.rise + settings.fall);
+        let has_had_its_time = own.last_failure_at.is_some_and(|began| began >= passing_since + grace);
+        has_passed_since && (!has_failed_too || has_had_its_time || service.is_primary_only())
+    };
+    let mut undrained = service
+        .backends
+        .iter()
+        .enumerate()
+        .filter(|(index, other)| *index != failed && other.effective_weight() > 0);
+    if undrained.any(|(_, sibling)| result(sibling).is_none_or(|check| has_outlived(&check))) {
+        Siblings::OutlivedIt
+    } else {
+        Siblings::NotYet
+    }
+}
+
+/// Returns the positions of the usable backends that the service's health selects.
+fn selected(service: &ServiceSpec, health: &HealthTable) -> Vec<usize> {
+    let weights = health.selected(service).weights;
+    let is_usable =
+        |index: usize| health.is_usable(service.key(), service.backend_id(&service.backends[index]));
+    (0..weights.len()).filter(|index| weights[*index] > 0 && is_usable(*index)).collect()
+}
+
+/// Returns true if the backend has manual recovery and is not drained, but its health keeps it from taking connections.
+fn is_out_of_order(service: &ServiceSpec, backend: &BackendSpec, health: &HealthTable) -> bool {
+    is_manual(service, backend)
+        && backend.effective_weight() > 0
+        && !health.is_usable(service.key(), service.backend_id(backend))
+}
+
+fn is_manual(service: &ServiceSpec, backend: &BackendSpec) -> bool {
+    service.health_of(backend).is_some_and(|check| check.on_recovery == OnRecovery::Manual)
 }

@@ -12,34 +12,26 @@
 //! A *witness* is a member for which the backend has passed its checks ever since it lost contact with the drain's author.
 //! An ejection expires, and so never becomes firm.
 //!
-//! A substitute's connection also counts before the members have agreed on a drain, and after a drain was cleared while the
-//! backend is not back in use. If a peer still finds the backend healthy, the member disputes the failover instead.
+//! A substitute's connection also counts after the drain was cleared, until that is in force on this member.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use phalanx_config::{BackendSpec, Balance, ServiceSpec};
-use phalanx_control::overrides::{
-    Cause, Override, OverrideRequest, OverrideValue, Overrides, Subject, Version,
-};
-use phalanx_control::peer_replies::{NoReply, Replies};
+use phalanx_control::overrides::{Cause, Override, OverrideRequest, OverrideValue, Overrides, Subject};
 use phalanx_flow::{BackendId, MemberId};
 use phalanx_forwarder::{Route, ServiceKey, Totals};
 
 use self::contacts::Contacts;
-use self::watched_backend::{Outcome, WatchedBackend, is_usable};
-use super::manual_recovery::CheckHistory;
-use crate::{Health, HealthTable, ServiceBackend, Vote};
+use self::watched_backend::{WatchedBackend, is_usable};
+use crate::{BackendCheck, Health, HealthTable, ServiceBackend};
 
 mod contacts;
 mod watched_backend;
 
 /// While this member is paused for so long, a backend can fail and return unnoticed.
 const MAX_PAUSE: Duration = Duration::from_secs(5);
-
-/// The interval between queries for the peers' votes. Clients use a spare meanwhile, which makes a provisional drain firm.
-const QUERY_EVERY: Duration = Duration::from_millis(500);
 
 /// A repeated override has the next free version above the one that it replaces, which is at most this much later.
 const MAX_REPEAT_STEP_MS: u64 = 16;
@@ -52,20 +44,8 @@ pub(crate) struct ProvisionalDrains {
     foreign: BTreeMap<ServiceBackend, WatchedBackend>,
     contacts: Contacts,
     sampled_at: Option<Instant>,
-    /// Each dispute has the operator's override that was the latest when it began.
-    disputes: BTreeMap<ServiceBackend, (Dispute, Option<Version>)>,
-    /// The backends of the query that awaits its votes.
-    query: Option<Vec<ServiceBackend>>,
-    queried_at: Option<Instant>,
-}
-
-/// Why two servers may have taken writes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Dispute {
-    /// The other side of a partition has failed over from a backend that worked for this member.
-    OtherSideFailedOver,
-    /// This member has used a substitute, while the backend worked for a peer.
-    PeerKeptBackend,
+    /// The backends from which the other side of a partition has failed over, although they worked for this member.
+    disputes: BTreeSet<ServiceBackend>,
 }
 
 /// What follows from a peer's overrides.
@@ -75,15 +55,6 @@ pub(crate) struct Review {
     pub(crate) corrections: Vec<(MemberId, OverrideRequest)>,
     /// This member has accepted a provisional drain, which a peer may be able to refute.
     pub(crate) needs_witness: bool,
-}
-
-/// What follows from the connections that this member has given to substitutes.
-#[derive(Debug, Default)]
-pub(crate) struct Failovers {
-    /// The firm drains to set.
-    pub(crate) drains: Vec<OverrideRequest>,
-    /// The primaries that had failed before this member started, and that a spare has now replaced.
-    pub(crate) replaced: Vec<ServiceBackend>,
 }
 
 impl ProvisionalDrains {
@@ -155,76 +126,40 @@ impl ProvisionalDrains {
         }
     }
 
-    /// Looks at this member's `checks` and `traffic`. Call it several times per second, before a peer's overrides are merged,
-    /// and before a backend returns to use.
-    pub(crate) fn poll_failovers(
+    /// Looks at this member's `checks` and `traffic`, and returns the provisional drains that have become firm. Call it several
+    /// times per second, before a peer's overrides are merged, and before a backend returns to use.
+    pub(crate) fn poll_firm_drains(
         &mut self,
         now: Instant,
         overrides: &Overrides,
-        checks: impl Fn(ServiceKey, BackendId) -> Option<CheckHistory>,
+        checks: impl Fn(ServiceKey, BackendId) -> Option<BackendCheck>,
         traffic: impl FnOnce() -> Totals,
-    ) -> Failovers {
-        let traffic = LazyCell::new(traffic);
-        let mut failovers = Failovers::default();
-        for (key, backend) in &mut self.backends {
-            let latest = overrides.latest(&subject(key));
-            match backend.poll(now, latest, &|id| checks(key.0, id), || &*traffic) {
-                Some(Outcome::FirmDrain) => {
-                    failovers.drains.push(request(key, OverrideValue::Drain, Cause::Failure.author()));
-                }
-                Some(Outcome::Dispute) => {
-                    self.disputes.insert(*key, (Dispute::PeerKeptBackend, operator_version(overrides, key)));
-                }
-                None => {}
-            }
-            if backend.poll_replaced(|| &*traffic) {
-                failovers.replaced.push(*key);
-            }
-        }
-        failovers
-    }
-
-    /// Returns the backends to ask all live peers about, if a query is due. [`Self::handle_votes`] must follow.
-    pub(crate) fn poll_query(&mut self, now: Instant, overrides: &Overrides) -> Option<Vec<ServiceBackend>> {
-        if self.query.is_some() || self.queried_at.is_some_and(|at| now < at + QUERY_EVERY) {
-            return None;
-        }
-        let in_doubt = self.backends.iter().filter(|(key, backend)| {
-            backend.awaits_votes() || is_drained_by_cut(now, key, backend, &self.contacts, overrides)
-        });
-        let in_doubt: Vec<ServiceBackend> = in_doubt.map(|(key, _)| *key).collect();
-        if in_doubt.is_empty() {
-            return None;
-        }
-        self.queried_at = Some(now);
-        self.query = Some(in_doubt.clone());
-        Some(in_doubt)
-    }
-
-    /// Handles the replies to a query. Returns the overrides that clear the provisional drains which only a cut has caused.
-    pub(crate) fn handle_votes(
-        &mut self,
-        now: Instant,
-        replies: &Replies<Vec<Vote>>,
-        overrides: &Overrides,
     ) -> Vec<OverrideRequest> {
-        let mut cleared = Vec::new();
-        for (index, key) in self.query.take().into_iter().flatten().enumerate() {
-            let Some(backend) = self.backends.get_mut(&key) else { continue };
-            let mut votes = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok()?.get(index));
-            backend.handle_objection(now, votes.any(|vote| *vote == Vote::NotUnhealthy));
-            let is_healthy_for_all = replies.iter().all(|(peer, reply)| match reply {
-                Ok(votes) => matches!(votes.get(index), Some(Vote::NotUnhealthy | Vote::Abstain)),
-                Err(NoReply::Unsupported) => true,
-                Err(NoReply::Silent(_)) => {
-                    self.contacts.site_of(*peer).is_some_and(|site| !backend.is_checked_at(site))
-                }
-            });
-            if is_healthy_for_all && is_drained_by_cut(now, &key, backend, &self.contacts, overrides) {
-                cleared.push(request(&key, OverrideValue::File, Cause::Failure.provisional_author()));
+        let traffic = LazyCell::new(traffic);
+        let mut drains = Vec::new();
+        for (key, backend) in &mut self.backends {
+            if backend.poll_firm_drain(
+                now,
+                overrides.latest(&subject(key)),
+                |id| checks(key.0, id),
+                || &*traffic,
+            ) {
+                drains.push(request(key, OverrideValue::Drain, Cause::Failure.author()));
             }
         }
-        cleared
+        drains
+    }
+
+    /// Returns the backends that have a provisional drain, although they have failed only while their whole site was silent.
+    pub(crate) fn drained_by_cut(&self, now: Instant, overrides: &Overrides) -> Vec<ServiceBackend> {
+        let is_drained_by_cut = |(key, backend): &(&ServiceBackend, &WatchedBackend)| {
+            let silence = backend.site().and_then(|site| self.contacts.silence_of(site));
+            silence.is_some_and(|silence| backend.has_failed_only_in(silence))
+                && overrides
+                    .get(now, &subject(key))
+                    .is_some_and(|set| is_failure(set) && set.is_provisional())
+        };
+        self.backends.iter().filter(is_drained_by_cut).map(|(key, _)| *key).collect()
     }
 
     /// Judges the automatic drains that a peer's overrides have added to those from `before`.
@@ -266,7 +201,7 @@ impl ProvisionalDrains {
                     .is_some_and(|own| received.version.at_ms <= own.version.at_ms + MAX_REPEAT_STEP_MS);
                 let has_used = (is_news || is_repeated) && gap.is_some_and(|gap| backend.was_used_in(gap));
                 if is_failure(received) && (is_witness || has_used) {
-                    self.disputes.insert(*key, (Dispute::OtherSideFailedOver, None));
+                    self.disputes.insert(*key);
                 }
                 // The other side has failed over later. Only it knows whether it used the backend until then.
                 if let Some(own) = own_drain
@@ -276,8 +211,8 @@ impl ProvisionalDrains {
                 {
                     review.corrections.push((MemberId(own.version.member), repeated(now, key, own)));
                 }
-            } else if is_witness || had_failed && backend.has_failed_over {
-                // A third side's provisional drain, or its clearing, must not undo this side's failover either.
+            } else if is_witness || had_failed && own.is_some_and(|own| !own.is_provisional()) {
+                // Nor may a provisional drain, or its clearing, replace a firm one.
                 review.corrections.push(match own {
                     Some(own) => (MemberId(own.version.member), repeated(now, key, own)),
                     None => (local, request(key, OverrideValue::File, &received.author)),
@@ -295,12 +230,16 @@ impl ProvisionalDrains {
 
     /// Returns the backends beside which another server may have taken writes. Each stays among them until an operator
     /// drains or undrains it.
-    pub(crate) fn poll_disputed(&mut self, overrides: &Overrides) -> Vec<(ServiceBackend, Dispute)> {
-        self.disputes.retain(|key, (_, known)| {
-            let is_settled = operator_version(overrides, key).is_some_and(|latest| Some(latest) != *known);
+    pub(crate) fn disputed(&self) -> impl Iterator<Item = ServiceBackend> {
+        self.disputes.iter().copied()
+    }
+
+    /// Ends the disputes that an operator has settled, and those of removed backends.
+    pub(crate) fn settle_disputes(&mut self, overrides: &Overrides) {
+        self.disputes.retain(|key| {
+            let is_settled = overrides.latest(&subject(key)).is_some_and(|set| set.cause().is_none());
             (self.backends.contains_key(key) || self.foreign.contains_key(key)) && !is_settled
         });
-        self.disputes.iter().map(|(key, (dispute, _))| (*key, *dispute)).collect()
     }
 
     fn is_witness(&self, now: Instant, backend: &WatchedBackend, drain: &Override) -> bool {
@@ -342,32 +281,15 @@ pub fn route(service: &ServiceSpec, backend: &BackendSpec) -> Route {
     }
 }
 
-/// Returns true if the backend has a provisional drain, although it has failed only while its whole site was silent.
-fn is_drained_by_cut(
-    now: Instant,
-    key: &ServiceBackend,
-    backend: &WatchedBackend,
-    contacts: &Contacts,
-    overrides: &Overrides,
-) -> bool {
-    let silence = backend.site().and_then(|site| contacts.silence_of(site));
-    silence.is_some_and(|silence| backend.has_failed_only_in(silence))
-        && overrides.get(now, &subject(key)).is_some_and(|set| is_failure(set) && set.is_provisional())
-}
-
 fn is_failure(set: &Override) -> bool {
     set.cause() == Some(Cause::Failure)
-}
-
-fn operator_version(overrides: &Overrides, key: &ServiceBackend) -> Option<Version> {
-    overrides.latest(&subject(key)).filter(|set| set.cause().is_none()).map(|set| set.version)
 }
 
 const fn subject((service, backend): &ServiceBackend) -> Subject {
     Subject::Backend(*service, *backend)
 }
 
-fn request(key: &ServiceBackend, value: OverrideValue, author: &str) -> OverrideRequest {
+pub(super) fn request(key: &ServiceBackend, value: OverrideValue, author: &str) -> OverrideRequest {
     OverrideRequest { subject: subject(key), value, author: author.to_owned(), lasts: None, deadline: None }
 }
 

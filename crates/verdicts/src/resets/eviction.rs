@@ -1,19 +1,17 @@
 //! Decides which backends lose their flows. An evicted UDP flow moves to another backend, and a TCP connection is reset.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Instant;
 
 use phalanx_config::{BackendSpec, OnFailure, Protocol, ServiceSpec};
 use phalanx_control::overrides::{Overrides, Subject};
-use phalanx_fitness::Isolation;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{BackendId, MemberId, Method};
 use phalanx_forwarder::BackendKey;
 use phalanx_membership::View;
 
 use crate::HealthTable;
-use crate::agreement::{LoneDecision, ServiceBackend, Vote};
 
 /// Why a member would evict a backend's flows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,24 +67,12 @@ impl Evidence<'_> {
         service.backends.iter().enumerate().filter_map(ground).collect()
     }
 
-    /// Builds the reply to a peer that would reset the connections of `asked`, or drain them.
-    pub(crate) fn votes(&self, asked: &[ServiceBackend], services: &[ServiceSpec]) -> Vec<Vote> {
-        let services: HashMap<_, _> = services.iter().map(|service| (service.key(), service)).collect();
-        let vote = |(key, address): &ServiceBackend| {
-            let service = services.get(key)?;
-            let backend = service.backends.iter().find(|backend| backend.key() == *address)?;
-            let agrees = self.is_unhealthy(service, backend) || self.is_displaced(service, backend);
-            Some(if agrees { Vote::Unhealthy } else { Vote::NotUnhealthy })
-        };
-        asked.iter().map(|backend| vote(backend).unwrap_or(Vote::Abstain)).collect()
-    }
-
     fn is_unhealthy(&self, service: &ServiceSpec, backend: &BackendSpec) -> bool {
         self.health.is_unhealthy(service.key(), service.backend_id(backend))
     }
 
     /// Returns true if another server is active and usable, and this one may not keep its old ones.
-    fn is_displaced(&self, service: &ServiceSpec, server: &BackendSpec) -> bool {
+    pub(crate) fn is_displaced(&self, service: &ServiceSpec, server: &BackendSpec) -> bool {
         let awaits_deadline = |subject: Subject| {
             self.overrides.get(self.now, &subject).and_then(|set| set.resets).is_some_and(|at| self.now < at)
         };
@@ -103,32 +89,6 @@ impl Evidence<'_> {
                 .into_iter()
                 .chain([Subject::Backend(service.key(), server.key())])
                 .any(awaits_deadline)
-    }
-}
-
-/// Returns when a member that has lost all its peers resets a service's connections.
-///
-/// `silent` has the backends whose latest check got no reply, and `unreachable` the addresses without a working next hop.
-/// A survivor may have lost only its path to these backends. The checks notice that sooner, but a script's exit status does
-/// not show whether the backend has replied.
-pub(crate) fn lone_decision(
-    service: &ServiceSpec,
-    isolation: Isolation,
-    silent: &BTreeSet<ServiceBackend>,
-    unreachable: &BTreeSet<IpAddr>,
-) -> LoneDecision {
-    let is_out_of_reach = |backend: &BackendSpec| {
-        silent.contains(&(service.key(), backend.key())) || unreachable.contains(&backend.address)
-    };
-    if service.on_members.is_some() {
-        // The loss of the peers is the very failure after which these clients must reconnect.
-        LoneDecision::AtOnce
-    } else if matches!(isolation, Isolation::Unsure | Isolation::CutOff)
-        || service.backends.iter().all(is_out_of_reach)
-    {
-        LoneDecision::NotYet
-    } else {
-        LoneDecision::AfterWaiting
     }
 }
 

@@ -19,6 +19,8 @@ pub struct HealthTable {
     wavering: HashSet<(ServiceKey, BackendId)>,
     /// The services that had only new backends, until the checks have decided on all of them.
     new_services: HashSet<ServiceKey>,
+    /// The backends that get no new flows although they are selected, because they might be a second writer.
+    withheld: HashSet<(ServiceKey, BackendId)>,
 }
 
 impl HealthTable {
@@ -65,6 +67,16 @@ impl HealthTable {
             }
         }
         self
+    }
+
+    /// Keeps new flows from these backends. No other backend takes their place, so clients repeat their SYNs.
+    pub(crate) fn withhold(&mut self, service: ServiceKey, backends: impl IntoIterator<Item = BackendId>) {
+        self.withheld.extend(backends.into_iter().map(|backend| (service, backend)));
+    }
+
+    /// Returns true if the backend is selected, but gets no new flows because it might be a second writer.
+    pub fn is_withheld(&self, service: ServiceKey, backend: BackendId) -> bool {
+        self.withheld.contains(&(service, backend))
     }
 
     /// Returns true if a backend has stopped wavering without a change of its health, so that this table is outdated.
@@ -135,6 +147,19 @@ impl HealthTable {
 
     /// Selects the service's backends for new flows.
     pub fn usable(&self, service: &ServiceSpec) -> Usable {
+        let mut usable = self.selected(service);
+        if !self.withheld.is_empty() {
+            for (weight, backend) in usable.weights.iter_mut().zip(&service.backends) {
+                if self.is_withheld(service.key(), service.backend_id(backend)) {
+                    *weight = 0;
+                }
+            }
+        }
+        usable
+    }
+
+    /// Like [`Self::usable`], but includes the backends that are withheld.
+    pub(crate) fn selected(&self, service: &ServiceSpec) -> Usable {
         let candidate = |backend: &BackendSpec| Candidate {
             weight: backend.effective_weight(),
             spare: backend.spare,

@@ -20,7 +20,7 @@ impl HealthTable {
             .iter()
             .map(|backend| service.backend_id(backend))
             .zip(usable.weights)
-            .filter(|(_, weight)| *weight > 0)
+            .filter(|(id, weight)| *weight > 0 && !self.is_withheld(service.key(), *id))
             .map(|(id, weight)| RankedBackend { id, weight })
             .collect()
     }

@@ -3,7 +3,6 @@ use phalanx_flow::Method;
 use phalanx_membership::View;
 
 use super::*;
-use crate::agreement::LoneDecision;
 use crate::resets::eviction::{self, Ground};
 
 /// A service on members 1 and 2, of which the first is the active one.
@@ -111,27 +110,5 @@ fn machine_is_dead_only_if_its_member_has_failed_and_another_host_answers() {
         let silent = is_silent.then_some(backend(1).address).into_iter().collect();
         let dead = eviction::dead_machines(LOCAL, &view, &services, &silent, |_| hears_router);
         assert_eq!(dead, is_dead.then_some(MemberId(2)).into_iter().collect(), "{case}");
-    }
-}
-
-#[test]
-fn member_without_peers_decides_on_resets_only_while_it_reaches_a_backend() {
-    let (listed, own) = (Cluster::new("xx"), pair(".x", OnMove::Keep));
-    // `s` did not reply to its check, and `u` has no next hop.
-    for (cluster, reach, expected) in [
-        (&listed, "..", LoneDecision::AfterWaiting),
-        (&listed, "s.", LoneDecision::AfterWaiting),
-        (&listed, ".u", LoneDecision::AfterWaiting),
-        (&listed, "ss", LoneDecision::NotYet),
-        (&listed, "uu", LoneDecision::NotYet),
-        (&listed, "su", LoneDecision::NotYet),
-        (&own, "su", LoneDecision::AtOnce),
-    ] {
-        let marked = |mark: char| reach.match_indices(mark).map(|(index, _)| backend(index));
-        let silent = marked('s').map(|key| (cluster.service().key(), key)).collect();
-        let unreachable = marked('u').map(|key| key.address).collect();
-        let decide = |isolation| eviction::lone_decision(cluster.service(), isolation, &silent, &unreachable);
-        assert_eq!(decide(phalanx_fitness::Isolation::Survivor), expected, "{reach}");
-        assert_ne!(decide(phalanx_fitness::Isolation::CutOff), LoneDecision::AfterWaiting, "{reach}");
     }
 }

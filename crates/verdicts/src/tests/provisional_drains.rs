@@ -4,8 +4,8 @@ use phalanx_config::Spares;
 use phalanx_forwarder::{Totals, Traffic};
 
 use super::*;
-use crate::Vote;
-use crate::drains::manual_recovery::CheckHistory;
+use crate::BackendCheck;
+use crate::checks::Tracker;
 use crate::drains::provisional::{ProvisionalDrains, route};
 
 const PEER: MemberId = MemberId(2);
@@ -31,13 +31,13 @@ fn with_override(cluster: &Cluster, index: usize, value: OverrideValue, author: 
 }
 
 /// A check that has no result yet.
-fn no_result(service: phalanx_forwarder::ServiceKey, id: phalanx_flow::BackendId) -> CheckHistory {
-    CheckHistory {
-        backend: (service, BackendKey::of(&id)),
-        failures: 0,
-        failing_since: None,
-        last_success_at: None,
-    }
+fn no_result(service: phalanx_forwarder::ServiceKey, id: phalanx_flow::BackendId) -> BackendCheck {
+    BackendCheck::new(service, id, Tracker::AT_START)
+}
+
+fn is_disputed(drains: &mut ProvisionalDrains, overrides: &Overrides) -> bool {
+    drains.settle_disputes(overrides);
+    drains.disputed().next().is_some()
 }
 
 /// Plays a history with one letter for each 4 s. The backend is healthy (`.`) or not (`x`), and the peer responds (`.`) or
@@ -83,16 +83,18 @@ fn only_a_witness_clears_a_provisional_drain_or_disputes_a_firm_one() {
                 review.corrections.iter().any(|(_, request)| request.value == OverrideValue::File);
             assert_eq!(is_cleared, is_witness && author == PROVISIONAL, "{case}");
             assert_eq!(review.needs_witness, !is_witness && author == PROVISIONAL, "{case}");
-            assert_eq!(!drains.poll_disputed(&merged).is_empty(), is_witness && author == FIRM, "{case}");
+            assert_eq!(is_disputed(&mut drains, &merged), is_witness && author == FIRM, "{case}");
             let confirmed = with_override(&cluster, 0, OverrideValue::Drain, "alice");
-            assert!(drains.poll_disputed(&confirmed).is_empty(), "{case}");
+            assert!(!is_disputed(&mut drains, &confirmed), "{case}");
         }
     }
 }
 
 #[test]
 fn witness_keeps_the_drains_of_its_own_side() {
-    for (backends, restored) in [("d.", &[("alice", OverrideValue::Drain)][..]), ("f.", &[])] {
+    for (backends, restored) in
+        [("d.", &[("alice", OverrideValue::Drain)][..]), ("f.", &[(FIRM, OverrideValue::Drain)])]
+    {
         let cluster = Cluster::new(backends);
         let (mut drains, now) = after("...", ".?.");
         let merged = with_override(&cluster, 0, OverrideValue::Drain, PROVISIONAL);
@@ -128,7 +130,7 @@ fn drain_becomes_firm_when_a_substitute_gets_a_connection() {
         (3, ".xx", "x.x", 0, Some(1), true),
         (3, "...", "x..", 0, Some(1), false),
     ] {
-        let [before, after, drained] = [before, after, "fff"].map(|backends| {
+        let [before, after] = [before, after].map(|backends| {
             Cluster::with(backends, |service| {
                 service.spares = Spares::First;
                 service.backends.iter_mut().skip(first_spare).for_each(|backend| backend.spare = true);
@@ -151,13 +153,26 @@ fn drain_becomes_firm_when_a_substitute_gets_a_connection() {
         drains.handle_health(now, &after.services, &after.health, || traffic.clone());
         let overrides = with_override(&after, failed, OverrideValue::Drain, PROVISIONAL);
         let case = format!("spares from {first_spare}, {failed} fails, {used:?} is used");
-        let failovers =
-            drains.poll_failovers(now, &overrides, |key, id| Some(no_result(key, id)), || traffic);
-        assert_eq!(failovers.drains.len(), usize::from(is_firm), "{case}");
+        let firm = drains.poll_firm_drains(now, &overrides, |key, id| Some(no_result(key, id)), || traffic);
+        assert_eq!(firm.len(), usize::from(is_firm), "{case}");
+    }
+}
 
-        let cleared = with_override(&drained, failed, OverrideValue::File, PROVISIONAL);
-        let review = drains.review(now, LOCAL, drained.overrides(), &cleared, Totals::default);
-        assert_eq!(review.corrections.iter().any(|(_, one)| one.author == FIRM), is_firm, "{case}");
+#[test]
+fn provisional_drain_or_its_clearing_never_replaces_a_firm_one() {
+    for value in [OverrideValue::Drain, OverrideValue::File] {
+        for (own, is_restored) in [(FIRM, true), (PROVISIONAL, false)] {
+            let mut cluster = Cluster::new("x.");
+            cluster.overrides = with_override(&cluster, 0, OverrideValue::Drain, own);
+            let (mut drains, now) = after("xxx", ".?.");
+            let merged = with_override(&cluster, 0, value, PROVISIONAL);
+            let review = drains.review(now, LOCAL, cluster.overrides(), &merged, Totals::default);
+            assert_eq!(
+                review.corrections.iter().any(|(_, one)| one.author == FIRM),
+                is_restored,
+                "{value:?} {own}"
+            );
+        }
     }
 }
 
@@ -196,22 +211,20 @@ fn other_site_is_a_witness_only_if_it_checks_the_server_and_has_lost_the_author(
         assert!(
             drains.review(now, LOCAL, foreign.overrides(), &firm, Totals::default).corrections.is_empty()
         );
-        assert_eq!(!drains.poll_disputed(&firm).is_empty(), is_witness, "{own:?} {lost}");
+        assert_eq!(is_disputed(&mut drains, &firm), is_witness, "{own:?} {lost}");
     }
 }
 
 #[test]
-fn drain_is_cleared_if_only_the_silence_of_its_site_has_failed_the_checks() {
+fn drain_may_be_cleared_if_only_the_silence_of_its_site_has_failed_the_checks() {
     // One letter for each 4 s: the backend's check passes (`.`) or fails (`x`), and its site responds (`.`) or not (`?`).
-    for (results, contact, vote, is_cleared) in [
-        (".....xxxx..", ".....????..", Vote::NotUnhealthy, true),
-        (".....xxxx..", ".....????..", Vote::Abstain, true),
-        (".....xxxx..", ".....????..", Vote::Unhealthy, false),
-        (".....xxxx..", "...........", Vote::NotUnhealthy, false),
-        (".xxxxxxxx..", ".....????..", Vote::NotUnhealthy, false),
-        (".....xxxx..", ".????????..", Vote::NotUnhealthy, false),
-        (".....xxxxxx.", ".....???....", Vote::NotUnhealthy, false),
-        (".....xxxx..", ".....??????", Vote::NotUnhealthy, false),
+    for (results, contact, is_cleared) in [
+        (".....xxxx..", ".....????..", true),
+        (".....xxxx..", "...........", false),
+        (".xxxxxxxx..", ".....????..", false),
+        (".....xxxx..", ".????????..", false),
+        (".....xxxxxx.", ".....???....", false),
+        (".....xxxx..", ".....??????", false),
     ] {
         let at_b = |service: &mut ServiceSpec| "b".clone_into(&mut service.backends[0].site);
         let mut drains = ProvisionalDrains::default();
@@ -240,63 +253,13 @@ fn drain_is_cleared_if_only_the_silence_of_its_site_has_failed_the_checks() {
             let responsive = BTreeMap::from_iter((contact == '.').then_some((PEER, "b")));
             drains.handle_peers(now, "a", &responsive, &[PEER].into());
             drains.handle_health(now, &cluster.services, &cluster.health, Totals::default);
-            let check = |key, id| Some(CheckHistory { failures, failing_since, ..no_result(key, id) });
-            drains.poll_failovers(now, &overrides, check, Totals::default);
+            let check = |key, id| Some(BackendCheck { bad: failures, failing_since, ..no_result(key, id) });
+            drains.poll_firm_drains(now, &overrides, check, Totals::default);
         }
-        drains.poll_query(now, &overrides);
-        let cleared = drains.handle_votes(now, &vec![(PEER, Ok(vec![vote]))], &overrides);
-        assert_eq!(cleared.len(), usize::from(is_cleared), "{results} {contact} {vote:?}");
-    }
-}
-
-#[test]
-fn primary_that_was_down_at_the_start_counts_as_failed_once_a_spare_is_used() {
-    for (backends, connections, expected) in [("x.", 1, 1), ("x.", 0, 0), ("..", 1, 0), ("xx.", 1, 0)] {
-        let cluster = Cluster::with(backends, |service| service.backends.last_mut().unwrap().spare = true);
-        let mut drains = ProvisionalDrains::default();
-        drains.handle_health(cluster.now, &cluster.services, &cluster.health, Totals::default);
-        let mut traffic = Totals::default();
-        traffic.add(
-            route(cluster.service(), cluster.service().backends.last().unwrap()),
-            Traffic { connections, ..Traffic::default() },
+        assert_eq!(
+            drains.drained_by_cut(now, &overrides).len(),
+            usize::from(is_cleared),
+            "{results} {contact}"
         );
-        let mut replaced = || {
-            drains
-                .poll_failovers(cluster.now, &Overrides::default(), |_, _| None, || traffic.clone())
-                .replaced
-        };
-        assert_eq!(replaced().len(), expected, "{backends} {connections}");
-        assert_eq!(replaced(), [], "an undrain must be the last word");
-    }
-}
-
-#[test]
-fn primary_that_returns_before_the_spares_next_check_is_drained_or_disputed() {
-    for (vote, is_spare_failing, drained, disputed) in
-        [(Vote::NotUnhealthy, false, 0, 1), (Vote::Unhealthy, false, 1, 0), (Vote::NotUnhealthy, true, 0, 0)]
-    {
-        let [healthy, failed] =
-            ["..", "x."].map(|backends| Cluster::with(backends, |service| service.backends[1].spare = true));
-        let now = failed.now;
-        let overrides = Overrides::default();
-        let mut drains = ProvisionalDrains::default();
-        drains.handle_health(now, &healthy.services, &healthy.health, Totals::default);
-        drains.handle_health(now, &failed.services, &failed.health, Totals::default);
-        let spare = route(failed.service(), &failed.service().backends[1]);
-        let mut traffic = Totals::default();
-        traffic.add(spare, Traffic { connections: 1, ..Traffic::default() });
-        let poll = |drains: &mut ProvisionalDrains, is_primary_failing: bool, is_spare_failing: bool| {
-            let check = |key, id| {
-                let is_failing = if id == spare.backend { is_spare_failing } else { is_primary_failing };
-                Some(CheckHistory { failing_since: is_failing.then_some(now), ..no_result(key, id) })
-            };
-            drains.poll_failovers(now, &overrides, check, || traffic.clone()).drains.len()
-        };
-        assert_eq!(poll(&mut drains, true, false), 0);
-        drains.poll_query(now, &overrides);
-        drains.handle_votes(now, &vec![(PEER, Ok(vec![vote]))], &overrides);
-        assert_eq!(poll(&mut drains, true, is_spare_failing), 0, "this member may be cut off");
-        assert_eq!(poll(&mut drains, false, false), drained, "{vote:?} {is_spare_failing}");
-        assert_eq!(drains.poll_disputed(&overrides).len(), disputed, "{vote:?} {is_spare_failing}");
     }
 }

@@ -113,7 +113,7 @@ impl Backends {
     /// Records the events that have waited to be combined, and reports the problems that the verdicts have found.
     pub(super) fn handle_timeout(&mut self, now: Instant, names: &Overrides) {
         self.report.handle_timeout(now);
-        self.report.disputes(now, self.verdicts.disputes(), names);
+        self.report.findings(now, self.verdicts.findings(now), names);
     }
 
     /// Does the part of [`Self::reload_checks`] that can fail. It changes no check.
@@ -146,7 +146,7 @@ impl Backends {
         for (index, (service, failed)) in services.iter().zip(&mut failed).enumerate() {
             failed.unpinned = unpinned(now, service, overlay.effective.configured.source(index), overrides);
         }
-        selection.backends.install(now, services, &failed, core);
+        selection.backends.install(now, &failed, core);
         self.report.services(now, services, &before, self.health(), overrides);
     }
 }

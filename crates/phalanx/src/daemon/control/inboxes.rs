@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use phalanx_control::peer_replies::Replies;
 use phalanx_fitness::Serves;
 use phalanx_forwarder::NatReply;
-use phalanx_verdicts::{HealthChange, Question, ServiceBackend, Vote};
+use phalanx_verdicts::{HealthChange, ServiceBackend, Vote};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TryRecvError;
 
@@ -58,7 +58,7 @@ pub(in crate::daemon) enum Finished {
     DirectoryState(Replies<Opaque>),
     PushPull(Replies<Opaque>),
     Overrides(Replies<OverridesReply>),
-    Votes(Question, Replies<Vec<Vote>>),
+    Votes(Replies<Vec<Vote>>),
     Serves(Replies<Serves>),
     Gateways(Replies<Vec<IpAddr>>),
     CheckResults(Replies<Vec<(ServiceBackend, bool)>>),

@@ -43,11 +43,16 @@ impl Links {
         &self,
         members: Vec<MemberId>,
         request: R,
-        then: impl FnOnce(Replies<R::Reply>) -> Finished + Send + 'static,
+        then: fn(Replies<R::Reply>) -> Finished,
     ) {
         let (replies, finished) =
             (self.peers.ask_all(members, request, peer_rpc::Limits::DEFAULT), self.finished.clone());
         tokio::spawn(async move { drop(finished.send(then(replies.await))) });
+    }
+
+    /// Sends a request to `members`, and ignores their replies.
+    pub(super) fn notify<R: peer_rpc::Request + 'static>(&self, members: Vec<MemberId>, request: R) {
+        tokio::spawn(self.peers.ask_all(members, request, peer_rpc::Limits::DEFAULT));
     }
 
     /// Iterates over the connected peers whose path MTU is known.

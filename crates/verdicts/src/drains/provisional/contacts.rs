@@ -72,10 +72,6 @@ impl Contacts {
         self.peers.retain(|_, peer| peer.absence.is_none_or(|absence| now < absence.last + RETURN_TIME));
     }
 
-    pub(super) fn site_of(&self, id: MemberId) -> Option<&str> {
-        self.peers.get(&id).map(|peer| peer.site.as_str())
-    }
-
     pub(super) fn silence_of(&self, site: &str) -> Option<Silence> {
         self.silences.get(site).copied()
     }

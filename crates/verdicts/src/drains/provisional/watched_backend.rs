@@ -9,17 +9,13 @@ use phalanx_forwarder::{Route, Totals};
 
 use super::contacts::{Gap, Silence};
 use super::{is_failure, route};
-use crate::drains::manual_recovery::CheckHistory;
-use crate::{Health, HealthTable};
+use crate::{BackendCheck, Health, HealthTable};
 
 /// A member has noticed the silence of a site within this time, which is above the idle timeout of its connections.
 const NOTICE_TIME: Duration = Duration::from_secs(10);
 
 /// The counters of a backend in use are read this often. That visits those of all services.
 const COUNT_EVERY: Duration = Duration::from_secs(1);
-
-/// Returns this member's own check of one of the service's backends.
-pub(super) type Checks<'a> = &'a dyn Fn(BackendId) -> Option<CheckHistory>;
 
 #[derive(Default)]
 pub(super) struct WatchedBackend {
@@ -30,9 +26,8 @@ pub(super) struct WatchedBackend {
     pool: Pool,
     /// The backends that take its place, each with its count of connections before it did. Empty while it is in use.
     substitutes: Vec<(Route, u64)>,
-    failover: Failover,
-    /// The substitute behind [`Failover::Replaced`] has passed a check since this backend began to fail.
-    is_replacement_confirmed: bool,
+    /// It has had a provisional drain, which may be cleared before it is back in use here.
+    had_provisional_drain: bool,
     /// The latest override of an operator that this member has seen.
     operator_version: Option<Version>,
     /// Its failed checks since it was last in use.
@@ -44,16 +39,11 @@ pub(super) struct WatchedBackend {
     used_at: Option<Instant>,
     /// This member has made its drain firm.
     pub(super) has_failed_over: bool,
-    /// It has been usable or drained since this member started.
-    has_history: bool,
-    /// It is unhealthy, and its service's only regular backend.
-    is_failed_primary: bool,
 }
 
 struct Settings {
     route: Route,
     site: String,
-    serving_sites: Vec<String>,
     interval: Duration,
     timeout: Duration,
     /// All members have noticed a failure within this time.
@@ -70,36 +60,6 @@ enum Pool {
     LastSince(Instant),
 }
 
-/// How far the backend has been replaced, while no firm drain and no operator has settled that.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum Failover {
-    #[default]
-    None,
-    /// It has failed for this member, and is not drained.
-    Undrained,
-    /// Likewise, and a substitute has got a connection and has failed no check since.
-    Replaced(Peers),
-    /// It has had a provisional drain, which may be cleared before it is back in use here.
-    Provisional,
-}
-
-/// Whether a substitute has got a connection, and has failed no check since.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum SubstituteUse {
-    None,
-    Unconfirmed,
-    /// It has also passed a check since the backend began to fail.
-    Confirmed,
-}
-
-/// What the peers' latest votes say of a backend that this member finds unhealthy.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Peers {
-    NotAsked,
-    NoObjection,
-    ObjectSince(Instant),
-}
-
 #[derive(Clone, Copy)]
 struct Failures {
     /// The end of the first failed check.
@@ -108,14 +68,6 @@ struct Failures {
     sampled_at: Instant,
     /// The latest failed check ended after this time.
     last_after: Instant,
-}
-
-/// What follows from a substitute's connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
-    FirmDrain,
-    /// A peer has kept using the backend.
-    Dispute,
 }
 
 impl WatchedBackend {
@@ -130,14 +82,10 @@ impl WatchedBackend {
     ) {
         let spec = &service.backends[index];
         let result = health.get(service.key(), service.backend_id(spec));
-        let is_unhealthy = result == Some(Health::Unhealthy);
         let was_usable = std::mem::replace(&mut self.is_usable, is_usable(service, spec, health));
         self.set_healthy(now, result == Some(Health::Healthy));
         self.settings = Settings::of(service, spec);
         let Some(settings) = &self.settings else { return };
-        self.has_history |= self.is_usable || spec.drain;
-        self.is_failed_primary =
-            is_unhealthy && !spec.spare && service.backends.iter().filter(|one| !one.spare).count() == 1;
         if self.is_usable {
             self.has_failed_over = false;
             if is_pool {
@@ -147,14 +95,8 @@ impl WatchedBackend {
             }
             return;
         }
-        if was_usable {
-            if matches!(self.pool, Pool::LastSince(at) if now > at + settings.detection) {
-                self.pool = Pool::Alone;
-            }
-            let has_failed = is_unhealthy && spec.effective_weight() > 0;
-            if has_failed && self.pool == Pool::Alone && self.failover == Failover::None {
-                self.failover = Failover::Undrained;
-            }
+        if was_usable && matches!(self.pool, Pool::LastSince(at) if now > at + settings.detection) {
+            self.pool = Pool::Alone;
         }
         let known = std::mem::take(&mut self.substitutes);
         let count = |route| {
@@ -168,60 +110,32 @@ impl WatchedBackend {
         self.healthy_since = is_healthy.then(|| self.healthy_since.unwrap_or(now));
     }
 
-    /// Returns true once a spare has got a connection in place of a primary that had failed before this member started.
-    pub(super) fn poll_replaced<'a>(&mut self, traffic: impl Fn() -> &'a Totals) -> bool {
-        if !self.is_failed_primary || self.has_history || !self.has_used_substitute(traffic) {
-            return false;
-        }
-        self.has_history = true;
-        self.failover = Failover::Undrained;
-        true
-    }
-
-    /// Follows the backend's `latest` override, the checks and the counters.
-    pub(super) fn poll<'a>(
+    /// Follows the backend's `latest` override, its check and the counters. Returns true once a substitute's connection has made
+    /// its provisional drain firm.
+    pub(super) fn poll_firm_drain<'a>(
         &mut self,
         now: Instant,
         latest: Option<&Override>,
-        checks: Checks<'_>,
+        check: impl Fn(BackendId) -> Option<BackendCheck>,
         traffic: impl Fn() -> &'a Totals + Copy,
-    ) -> Option<Outcome> {
-        let Settings { route, detection, .. } = *self.settings.as_ref()?;
-        let check = checks(route.backend)?;
+    ) -> bool {
+        let Some(check) = self.settings.as_ref().and_then(|settings| check(settings.route.backend)) else {
+            return false;
+        };
         self.note_check(now, &check);
         self.note_override(latest);
         if self.connections.is_none_or(|(_, at)| now >= at + COUNT_EVERY) {
             self.count_connections(now, traffic);
         }
-        if self.failover == Failover::Undrained || self.awaits_votes() && !self.is_replacement_confirmed {
-            let substitute = self.substitute_use(checks, traffic);
-            self.is_replacement_confirmed = substitute == SubstituteUse::Confirmed;
-            if substitute == SubstituteUse::None {
-                self.failover = Failover::Undrained;
-            } else if self.failover == Failover::Undrained {
-                self.failover = Failover::Replaced(Peers::NotAsked);
-            }
-        }
-        let is_returning = self.is_usable || check.failing_since.is_none();
-        let outcome = match self.failover {
-            Failover::Provisional if self.has_used_substitute(traffic) => Some(Outcome::FirmDrain),
-            // The backend's return cannot wait for the substitute's next check.
-            Failover::Replaced(_) if !self.is_replacement_confirmed && !is_returning => None,
-            Failover::Replaced(Peers::NoObjection) => Some(Outcome::FirmDrain),
-            Failover::Replaced(Peers::NotAsked) if is_returning => Some(Outcome::FirmDrain),
-            Failover::Replaced(Peers::ObjectSince(at)) if is_returning || now > at + detection => {
-                Some(Outcome::Dispute)
-            }
-            _ => None,
-        };
-        self.has_failed_over |= outcome == Some(Outcome::FirmDrain);
-        if outcome.is_some() || self.is_usable {
-            self.failover = Failover::None;
+        let is_firm = self.had_provisional_drain && self.has_used_substitute(traffic);
+        self.has_failed_over |= is_firm;
+        if is_firm || self.is_usable {
+            self.had_provisional_drain = false;
         }
         if self.is_usable {
             self.substitutes.clear();
         }
-        outcome
+        is_firm
     }
 
     /// Notes whether this member has given the backend a connection since the last count.
@@ -233,29 +147,8 @@ impl WatchedBackend {
         }
     }
 
-    /// Returns true if the peers' votes decide whether the backend is drained.
-    pub(super) const fn awaits_votes(&self) -> bool {
-        matches!(self.failover, Failover::Replaced(_))
-    }
-
-    /// Notes whether a peer does not find the backend unhealthy.
-    pub(super) fn handle_objection(&mut self, now: Instant, is_objected: bool) {
-        let Failover::Replaced(peers) = &mut self.failover else { return };
-        *peers = match *peers {
-            _ if !is_objected => Peers::NoObjection,
-            Peers::ObjectSince(at) => Peers::ObjectSince(at),
-            Peers::NotAsked | Peers::NoObjection => Peers::ObjectSince(now),
-        };
-    }
-
     pub(super) fn site(&self) -> Option<&str> {
         self.settings.as_ref().map(|settings| settings.site.as_str())
-    }
-
-    pub(super) fn is_checked_at(&self, site: &str) -> bool {
-        self.settings.as_ref().is_some_and(|Settings { serving_sites, .. }| {
-            serving_sites.is_empty() || serving_sites.iter().any(|name| name == site)
-        })
     }
 
     /// Returns true if the backend is healthy, and has failed only the checks that its site's `silence` explains.
@@ -279,9 +172,9 @@ impl WatchedBackend {
         self.used_at > Some(gap.since) && self.last_success_at > Some(gap.since) && !has_failed_since
     }
 
-    fn note_check(&mut self, now: Instant, check: &CheckHistory) {
+    fn note_check(&mut self, now: Instant, check: &BackendCheck) {
         self.last_success_at = check.last_success_at;
-        let count = check.failures;
+        let count = check.bad;
         match (&mut self.failures, check.failing_since) {
             (_, None) if self.is_usable => self.failures = None,
             (Some(failures), _) => {
@@ -300,41 +193,18 @@ impl WatchedBackend {
     fn note_override(&mut self, latest: Option<&Override>) {
         let Some(latest) = latest else { return };
         if is_failure(latest) && latest.value == OverrideValue::Drain {
-            self.failover = if latest.is_provisional() { Failover::Provisional } else { Failover::None };
+            self.had_provisional_drain = latest.is_provisional();
         } else if latest.cause().is_none() {
             let is_new = self.operator_version.replace(latest.version) != Some(latest.version);
             // A witness repeats an operator's weight when it clears a provisional drain.
-            let may_be_repeated =
-                self.failover == Failover::Provisional && matches!(latest.value, OverrideValue::Weight(_));
-            if is_new && !may_be_repeated {
-                self.failover = Failover::None;
+            if is_new && !matches!(latest.value, OverrideValue::Weight(_)) {
+                self.had_provisional_drain = false;
             }
         }
     }
 
     fn has_used_substitute<'a>(&self, traffic: impl Fn() -> &'a Totals) -> bool {
         self.substitutes.iter().any(|(route, before)| connections(traffic(), route) > *before)
-    }
-
-    /// A member that is cut off from all backends sends SYNs to the one whose check fails last. So a substitute's connection
-    /// stops counting when its check fails.
-    fn substitute_use<'a>(&mut self, checks: Checks<'_>, traffic: impl Fn() -> &'a Totals) -> SubstituteUse {
-        let failing_since = self.failures.map(|failures| failures.since);
-        let mut found = SubstituteUse::None;
-        for (route, before) in &mut self.substitutes {
-            let check = checks(route.backend);
-            let count = connections(traffic(), route);
-            if check.as_ref().is_some_and(|check| check.failing_since.is_some()) {
-                *before = count;
-            }
-            if count <= *before {
-                continue;
-            }
-            let has_passed =
-                failing_since.is_some() && check.and_then(|check| check.last_success_at) > failing_since;
-            found = found.max(if has_passed { SubstituteUse::Confirmed } else { SubstituteUse::Unconfirmed });
-        }
-        found
     }
 }
 
@@ -344,7 +214,6 @@ impl Settings {
         Some(Self {
             route: route(service, backend),
             site: backend.site.clone(),
-            serving_sites: service.sites.clone(),
             interval: check.interval,
             timeout: check.timeout,
             detection: (check.interval + check.timeout) * (check.fall + 1),

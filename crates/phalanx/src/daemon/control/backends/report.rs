@@ -9,14 +9,14 @@ use phalanx_control::overrides::{Cause, Overrides, Subject};
 use phalanx_forwarder::BackendKey;
 use phalanx_status::history::event;
 use phalanx_status::host_events::{FEW_BACKENDS, Groups};
-use phalanx_status::{Code, EventKind, History, Problems, Reporter, Severity, condition};
-use phalanx_verdicts::{Dispute, Health, HealthChange, HealthTable, ServiceBackend};
+use phalanx_status::{Code, Condition, EventKind, History, Problems, Reporter, Severity, condition, named};
+use phalanx_verdicts::{Finding, Health, HealthChange, HealthTable};
 
 /// Reports the health of backends and services.
 pub(super) struct Report {
     history: History,
     reporter: Reporter,
-    dispute_reporter: Reporter,
+    findings_reporter: Reporter,
     /// The events of hosts with many backends, which wait to be combined.
     waiting: Groups<(IpAddr, Outcome), Event>,
 }
@@ -33,7 +33,7 @@ impl Report {
         Self {
             history: problems.history().clone(),
             reporter: problems.reporter(),
-            dispute_reporter: problems.reporter(),
+            findings_reporter: problems.reporter(),
             waiting: Groups::default(),
         }
     }
@@ -103,26 +103,9 @@ impl Report {
         }
     }
 
-    /// Reports the backends beside which another server may have taken writes.
-    pub(super) fn disputes(&self, now: Instant, disputes: &[(ServiceBackend, Dispute)], names: &Overrides) {
-        let mut conditions = Vec::new();
-        for &((key, backend), dispute) in disputes {
-            let service = names.service_name(key);
-            let name = names.describe(&Subject::Backend(key, backend));
-            let detail = match dispute {
-                Dispute::OtherSideFailedOver => format!(
-                    "the other side of a partition has failed over from {name}, which worked for this member meanwhile, so two \
-                     servers may have taken writes; it stays drained"
-                ),
-                Dispute::PeerKeptBackend => format!(
-                    "this member has given connections to another server in place of {name}, which worked for another member \
-                     meanwhile, so two servers may have taken writes"
-                ),
-            };
-            let about = (Code::FailoverDisputed, phalanx_status::Subject::backend(service, backend));
-            conditions.push(condition!(about, Severity::Warning, "partition has failed over from a healthy backend", detail, %service, %backend));
-        }
-        self.dispute_reporter.report(now, conditions);
+    /// Reports the critical problems that the verdicts have found.
+    pub(super) fn findings(&self, now: Instant, findings: Vec<Finding>, names: &Overrides) {
+        self.findings_reporter.report(now, findings.into_iter().map(|finding| describe(finding, names)));
     }
 
     /// Reports the problems of all services, and logs those that have recovered since the health was `before`.
@@ -144,7 +127,8 @@ impl Report {
                     "service {service} has no healthy backend that takes new connections, so it fails open and uses the unhealthy ones; check that its backends are running and not drained"
                 );
                 conditions.push(condition!(about(Code::ServiceFailsOpen), Severity::Warning, "no healthy backend; failing open", detail, %service));
-            } else if health.uses_spares(key) {
+            } else if health.uses_spares(key) && health.usable(spec).weights.iter().any(|weight| *weight > 0)
+            {
                 let detail = format!(
                     "service {service} has no usable regular backend, so new connections go to its spares; check that the regular backends are running and not drained"
                 );
@@ -180,6 +164,43 @@ impl Report {
             conditions.push(condition!(about, Severity::Warning, "failed backend stays drained", detail, %service, %backend));
         }
         self.reporter.report(now, conditions);
+    }
+}
+
+fn describe(finding: Finding, names: &Overrides) -> Condition {
+    match finding {
+        Finding::SeveralPrimaries(key, backends) => {
+            let service = names.service_name(key);
+            let backends = backends.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
+            let detail = format!(
+                "backends {backends} of service {service} pass the check for its primary at the same time; stop, demote or \
+                 drain the false primary"
+            );
+            let about = (Code::SeveralPrimaries, phalanx_status::Subject::service(service));
+            condition!(about, Severity::Warning, "several primaries", detail, %service, %backends)
+        }
+        Finding::FailoverBlocked { backend: (key, backend), objector } => {
+            let service = names.service_name(key);
+            let name = names.describe(&Subject::Backend(key, backend));
+            let detail = format!(
+                "{name} fails this member's checks but not those of member {}, so this member may not fail over, and ignores \
+                 the service's new connections; mend this member's path to the backend, or run `phalanx drain {service} {backend}` \
+                 to fail over",
+                named(objector)
+            );
+            let about = (Code::FailoverBlocked, phalanx_status::Subject::backend(service, backend));
+            condition!(about, Severity::Warning, "failover blocked by a peer", detail, %service, %backend, peer = %objector)
+        }
+        Finding::FailoverDisputed((key, backend)) => {
+            let service = names.service_name(key);
+            let name = names.describe(&Subject::Backend(key, backend));
+            let detail = format!(
+                "the other side of a partition has failed over from {name}, which worked for this member meanwhile, so two \
+                 servers may have taken writes; it stays drained"
+            );
+            let about = (Code::FailoverDisputed, phalanx_status::Subject::backend(service, backend));
+            condition!(about, Severity::Warning, "partition has failed over from a healthy backend", detail, %service, %backend)
+        }
     }
 }
 

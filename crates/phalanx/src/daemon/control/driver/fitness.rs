@@ -13,9 +13,9 @@ impl ControlDriver {
     /// Judges this member by what it observes and what its `peers` report, and puts the verdict in force.
     pub(in crate::daemon::control) fn judge_fitness(&mut self, now: Instant, peers: &Reports) {
         let query = self.observe(|reachability, observer| reachability.judge(now, observer, peers));
-        let isolation = self.reachability.verdict.isolation;
-        self.core.set_cut_off(isolation == Isolation::CutOff);
-        self.with_verdicts(now, |verdicts, _| verdicts.handle_isolation(isolation));
+        let verdict = self.reachability.verdict.clone();
+        self.core.set_cut_off(verdict.isolation == Isolation::CutOff);
+        self.with_verdicts(now, |verdicts, context| verdicts.handle_fitness(context, &verdict));
         self.state.inputs.own.is_demoted = self.reachability.is_demoted();
         self.advertising.compare_backends(
             self.state.file(),

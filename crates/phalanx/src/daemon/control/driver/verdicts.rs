@@ -37,12 +37,15 @@ impl ControlDriver {
         while let Some(output) = self.backends.verdicts.poll_output() {
             match output {
                 Output::Reselect => self.state.inputs.health.advance(),
+                Output::EndEvictions(failed) => self.core.end_evictions(&failed),
                 Output::Changed(change) => self.backends.unreported.push(change),
                 Output::CheckNow(key) => self.backends.checks.check_now(&key),
-                Output::AskVotes(question, peers, backends) => {
-                    self.links.ask(peers, peer_rpc::Votes(backends), move |replies| {
-                        Finished::Votes(question, replies)
-                    });
+                Output::RestartChecks => self.backends.checks.restart(),
+                Output::AskVotes(peer, backends) => {
+                    self.links.ask(vec![peer], peer_rpc::Votes(backends), Finished::Votes)
+                }
+                Output::WithdrawVotes(peers, backends) => {
+                    self.links.notify(peers, peer_rpc::WithdrawVotes(backends))
                 }
                 Output::AskResults(peer) => {
                     self.links.ask(vec![peer], peer_rpc::CheckResults(), Finished::CheckResults)
@@ -54,7 +57,7 @@ impl ControlDriver {
     /// Tells the verdicts who the members are. `view` has those that share this member's row table.
     pub(in crate::daemon::control) fn update_peers(&mut self, view: Arc<View>) {
         let peers = Peers { view, cluster: Arc::clone(&self.cluster), lost: self.roster.lost_members() };
-        self.with_verdicts(Instant::now(), |verdicts, _| verdicts.handle_peers(peers));
+        self.with_verdicts(Instant::now(), |verdicts, context| verdicts.handle_peers(context, peers));
     }
 
     /// Runs the verdicts' timers, with the host's latest next hops.

@@ -89,7 +89,8 @@ impl Member {
     /// Applies all changes, and returns their names.
     pub(super) fn turn(&mut self, now: Instant) -> Vec<&'static str> {
         let mut names = Vec::new();
-        self.verdicts.handle_peers(Peers { view: Arc::clone(&self.state.inputs.view), ..Peers::default() });
+        let peers = Peers { view: Arc::clone(&self.state.inputs.view), ..Peers::default() };
+        self.verdicts.handle_peers(&mut context(now, &mut OverrideExchange::default()), peers);
         while let Some(change) = self.state.poll_change(now, &self.verdicts) {
             names.push(self.apply(now, change));
             assert!(names.len() < MAX_CHANGES, "{names:?}");
@@ -123,7 +124,7 @@ impl Member {
                 symptom: None,
             };
             loop {
-                if subscriber.record(&checked).is_some() {
+                if subscriber.record(&checked).is_some_and(|change| change.before != change.after) {
                     self.state.inputs.health.advance();
                 }
                 if !subscriber.is_undecided() {
@@ -175,8 +176,11 @@ impl Member {
                 in_force.usable.clone_from(&selection.backends.usable);
                 in_force.by_site.clone_from(&selection.backends.by_site);
                 let overrides = &mut OverrideExchange::default();
-                let mut context = Context { now, wall_ms: 0, overrides, traffic: &Totals::default };
-                self.verdicts.handle_in_force(&mut context, &overlay.services, &selection.backends);
+                self.verdicts.handle_in_force(
+                    &mut context(now, overrides),
+                    &overlay.services,
+                    &selection.backends,
+                );
                 "backends"
             }
             Change::Blocks(blocks) => {
@@ -275,6 +279,10 @@ impl InForce {
             status
         );
     }
+}
+
+fn context(now: Instant, overrides: &mut OverrideExchange) -> Context<'_> {
+    Context { now, wall_ms: 0, overrides, traffic: &Totals::default }
 }
 
 fn check_keys(services: &EffectiveServices) -> impl Iterator<Item = ((ServiceKey, BackendId), CheckKey)> {

@@ -1,0 +1,94 @@
+//! Notices when several backends pass the check for a database's primary.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use phalanx_config::{BackendSpec, ServiceSpec};
+use phalanx_flow::BackendId;
+use phalanx_forwarder::ServiceKey;
+
+use crate::checks::Latest;
+use crate::{Checks, Health, HealthTable};
+
+/// In a switchover, the old and the new primary are both healthy for less than this time.
+const OVERLAP: Duration = Duration::from_secs(5);
+
+/// The services with `primary_only` in which several backends are healthy, each with the time since which they are.
+#[derive(Debug, Default)]
+pub(crate) struct Primaries(BTreeMap<ServiceKey, Instant>);
+
+impl Primaries {
+    /// Takes the health that is in force.
+    pub(crate) fn update(&mut self, now: Instant, services: &[ServiceSpec], health: &HealthTable) {
+        let contested = services
+            .iter()
+            .filter(|service| service.is_primary_only() && primaries(service, health).count() > 1);
+        self.0 = contested
+            .map(|service| (service.key(), self.0.get(&service.key()).copied().unwrap_or(now)))
+            .collect();
+    }
+
+    /// Returns the services that have had several primaries for [`OVERLAP`], each with those backends.
+    pub(crate) fn lasting<'a>(
+        &self,
+        now: Instant,
+        services: &'a [ServiceSpec],
+        health: &HealthTable,
+        checks: &Checks,
+    ) -> Vec<(ServiceKey, Vec<&'a BackendSpec>)> {
+        let mut found = Vec::new();
+        for (key, since) in self.0.iter().filter(|(_, since)| now >= **since + OVERLAP) {
+            let Some(service) = services.iter().find(|service| service.key() == *key) else { continue };
+            // A former primary that hangs stays healthy until its checks have timed out.
+            let still_passes = |backend: &&BackendSpec| {
+                let id = service.backend_id(backend);
+                let own = checks.own_result(*key, id);
+                checks.confirms(*key, id, Health::Healthy)
+                    && own.is_none_or(|check| check.last_success_at.is_some_and(|began| began >= *since))
+            };
+            let passing: Vec<&BackendSpec> = primaries(service, health).filter(still_passes).collect();
+            if passing.len() > 1 {
+                found.push((*key, passing));
+            }
+        }
+        found
+    }
+}
+
+/// Returns the backends that `single_primary` keeps from taking new connections.
+///
+/// Of several candidates, one that has replied to its latest check with a failure is being demoted. If several others remain,
+/// none is used: after a forced failover, the one that has passed for longer is the wrong one.
+pub(crate) fn rivals(service: &ServiceSpec, health: &HealthTable, checks: &Checks) -> Vec<BackendId> {
+    let key = service.key();
+    let weights = health.selected(service).weights;
+    let mut candidates = Vec::new();
+    for (backend, weight) in service.backends.iter().zip(weights) {
+        let id = service.backend_id(backend);
+        let may_be_primary = match health.get(key, id) {
+            // A starting member must not use the first primary that happens to answer.
+            Some(Health::Starting) => backend.effective_weight() > 0 && !backend.spare,
+            Some(state) => weight > 0 && state.is_usable(),
+            None => false,
+        };
+        if may_be_primary {
+            candidates.push(id);
+        }
+    }
+    if candidates.len() < 2 {
+        return Vec::new();
+    }
+    let demoted: Vec<BackendId> =
+        candidates.iter().copied().filter(|id| checks.latest(key, *id) == Some(Latest::Rejected)).collect();
+    if candidates.len() - demoted.len() > 1 { candidates } else { demoted }
+}
+
+/// Iterates over the undrained, healthy backends. A spare is left out, because it may be a maintenance page. On the members,
+/// a spare is the server on standby, and counts.
+fn primaries<'a>(service: &'a ServiceSpec, health: &HealthTable) -> impl Iterator<Item = &'a BackendSpec> {
+    service.backends.iter().filter(move |backend| {
+        (!backend.spare || service.on_members.is_some())
+            && backend.effective_weight() > 0
+            && health.get(service.key(), service.backend_id(backend)) == Some(Health::Healthy)
+    })
+}

@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Parser;
-use phalanx::lab::admin_socket::Edit;
-use phalanx::lab::netns::Netns;
 use phalanx_bench::cpu;
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{Site, many_services, stdout_of};
+use phalanx_lab::admin_socket::Edit;
+use phalanx_lab::netns::Netns;
 
 /// The shortest time over which a step is measured.
 const WINDOW: Duration = Duration::from_secs(3);

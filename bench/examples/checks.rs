@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Parser;
-use phalanx::lab::metrics;
-use phalanx::lab::netns::Netns;
 use phalanx_integration::{Daemons, SiteDirectory};
+use phalanx_lab::metrics;
+use phalanx_lab::netns::Netns;
 use phalanx_netlink::{Address, Veth, prepare_xdp_peer};
 
 /// The time limit for a daemon's start. Version 0.2 with XDP needs more than 10 s of CPU time.

@@ -27,9 +27,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use phalanx::lab::netns::Netns;
-use phalanx::lab::network::{INTERFACE, SERVICE_PORT};
-use phalanx::lab::{Action, Event, Lab, LabOptions, metrics};
+use phalanx_lab::netns::Netns;
+use phalanx_lab::network::{INTERFACE, SERVICE_PORT};
+use phalanx_lab::{Action, Event, Lab, LabOptions, metrics};
 use phalanx_netlink::classic_bpf::{JEQ, LD_B_ABS, RET};
 use phalanx_netlink::{BpfFilter, BpfInstruction};
 use phalanx_replication::codec;

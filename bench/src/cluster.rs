@@ -7,10 +7,10 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use phalanx::lab::member::{BackendLine, Member, site_name};
-use phalanx::lab::metrics::{self};
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{SOON, Site};
+use phalanx_lab::member::{BackendLine, Member, site_name};
+use phalanx_lab::metrics::{self};
 use serde_json::Value;
 use toml::Table;
 

@@ -6,8 +6,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
-use phalanx::lab::netns::Netns;
-use phalanx::lab::network::{Host, INTERFACE, SERVICE_PORT, World};
+use phalanx_lab::netns::Netns;
+use phalanx_lab::network::{Host, INTERFACE, SERVICE_PORT, World};
 use phalanx_netlink::classic_bpf::{JEQ, LD_H_ABS, RET};
 use phalanx_netlink::{Address, BpfFilter, BpfInstruction};
 

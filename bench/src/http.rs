@@ -8,9 +8,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use phalanx::lab::netns::Netns;
-use phalanx::lab::network::{Host, SERVICE_PORT, World};
 use phalanx_integration::{KillOnDrop, SOON};
+use phalanx_lab::netns::Netns;
+use phalanx_lab::network::{Host, SERVICE_PORT, World};
 use tempfile::TempDir;
 
 use super::generator::{Load, Tally};

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::Result;
-use phalanx::lab::network::{Topology, World, WorldOptions};
 use phalanx_integration::hosts;
+use phalanx_lab::network::{Topology, World, WorldOptions};
 
 use super::generator::{self, Generator, Load, Tally};
 use super::http::Http;

@@ -15,9 +15,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use phalanx::lab::network::{INTERFACE, SERVICE_PORT};
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{KillOnDrop, Site, ip, until};
+use phalanx_lab::network::{INTERFACE, SERVICE_PORT};
 
 use crate::cpu;
 use crate::http::nginx;

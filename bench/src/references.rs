@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use phalanx::lab::network::{INTERFACE, SERVICE_PORT, World};
+use phalanx_lab::network::{INTERFACE, SERVICE_PORT, World};
 use phalanx_netlink::{NextHop, Route};
 
 use super::frames::CLIENTS;

@@ -15,10 +15,10 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use phalanx::lab::network::{INNER_MTU, INTERFACE, SERVICE_PORT, World, WorldOptions};
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::postgresql::{self, Server, create_pgbench_tables, pgbench};
 use phalanx_integration::{KillOnDrop, Site, hosts, ip, open_directory, stdout_of, until};
+use phalanx_lab::network::{INNER_MTU, INTERFACE, SERVICE_PORT, World, WorldOptions};
 use tempfile::TempDir;
 
 pub use self::endpoints::Direction;

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
 
-use phalanx::lab::netns::Netns;
+use phalanx_lab::netns::Netns;
 use serde_json::Value;
 use tempfile::TempDir;
 

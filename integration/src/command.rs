@@ -2,7 +2,7 @@
 
 use std::process::{Command, Output, Stdio};
 
-use phalanx::lab::netns::Netns;
+use phalanx_lab::netns::Netns;
 
 /// Runs a command in a namespace, and returns its status and output.
 pub fn output(netns: &Netns, command: &mut Command) -> Output {

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use aya::programs::loaded_programs;
-use phalanx::lab::netns::Netns;
 use phalanx_forwarder::ForwarderKind;
+use phalanx_lab::netns::Netns;
 use phalanx_netlink::{Netlink, Tcx};
 
 /// The line of `[forwarder]` for a small flow table. tc and XDP allocate the whole table when a member starts.

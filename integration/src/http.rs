@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use phalanx::lab::metrics::ADMIN;
-use phalanx::lab::netns::Netns;
+use phalanx_lab::metrics::ADMIN;
+use phalanx_lab::netns::Netns;
 
 /// Sends a GET request to the admin API in a namespace, and returns the status and the body.
 pub fn get(netns: &Netns, path: &str, timeout: Duration) -> Result<(u16, String)> {

@@ -20,13 +20,14 @@ pub mod veth_fixture;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Child;
+use std::process::{Child, Command};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use phalanx::lab::network::Host;
-use phalanx::lab::{Action, Event, Lab, LabOptions, Report};
 use phalanx_forwarder::ForwarderKind;
+use phalanx_lab::netns::Netns;
+use phalanx_lab::network::Host;
+use phalanx_lab::{Action, Event, Lab, LabOptions, Report};
 
 pub use self::bulk_transfer::transfer_both_ways;
 pub use self::command::{ip, nft, output, received_packets, stdout_of, text};
@@ -232,6 +233,19 @@ impl Drop for KillOnDrop {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
+}
+
+/// Starts `phalanx decap` with a device `decap` of this `--kind`, and waits until the device is up.
+///
+/// # Panics
+/// If the device does not come up.
+pub fn start_decapsulator(host: &Netns, kind: &str, gue_port: u16) -> KillOnDrop {
+    let mut command = Command::new(program());
+    command.args(["decap", "--device", "decap", "--kind", kind, "--gue-port", &gue_port.to_string()]);
+    let process = KillOnDrop(host.spawn(&mut command).expect("the decapsulator"));
+    let mut netlink = host.netlink().expect("netlink");
+    until("the decapsulator's device is up", || netlink.link("decap").is_ok_and(|link| link.up));
+    process
 }
 
 /// Runs the lab and asserts that no connection broke.

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
-use phalanx::lab::netns::Netns;
+use phalanx_lab::netns::Netns;
 
 use crate::{output, stdout_of, until};
 

@@ -14,8 +14,8 @@ use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use phalanx::lab::netns::Netns;
 use phalanx_forwarder::Counters;
+use phalanx_lab::netns::Netns;
 use phalanx_netlink::{Address, Mac, NextHop, Route, Veth};
 use phalanx_testkit::conformance::Emitted;
 use phalanx_testkit::conformance::frames::{OUR_MAC, ROUTER_MAC};

@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use clap::Parser;
-use phalanx::lab::bpffs::Pins;
 use phalanx_integration::directory;
 use phalanx_integration::kubernetes::{Cluster, ProxyMode};
 use phalanx_integration::{SOON, within};
+use phalanx_lab::bpffs::Pins;
 use serde_json::json;
 
 use crate::members::Deployment;

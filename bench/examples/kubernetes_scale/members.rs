@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Result;
-use phalanx::lab::metrics;
-use phalanx::lab::netns::Netns;
 use phalanx_bench::{cpu, memory};
 use phalanx_integration::kubernetes::{Advertising, Cluster, INITIAL_NODES, NAMESPACE, eventually, items};
 use phalanx_integration::{KillOnDrop, SOON};
+use phalanx_lab::metrics;
+use phalanx_lab::netns::Netns;
 use serde_json::Value;
 
 use crate::objects::{self, PORT};

@@ -7,8 +7,8 @@ use std::net::{Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::thread;
 
 use anyhow::Result;
-use phalanx::lab::traffic::Traffic;
 use phalanx_integration::kubernetes::{ECHO_PORT, TRAFFIC_PORT, pod_number};
+use phalanx_lab::traffic::Traffic;
 
 fn main() -> Result<()> {
     let Ok(address) = std::env::var("POD_IP") else {

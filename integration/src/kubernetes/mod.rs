@@ -23,7 +23,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use phalanx::lab::netns::Netns;
+use phalanx_lab::netns::Netns;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -223,7 +223,9 @@ pub fn eventually(what: &str, done: impl FnMut() -> bool) {
 pub fn spawn(netns: &Netns, command: &mut Command, log: &Path) -> KillOnDrop {
     let log = File::options().create(true).append(true).open(log).unwrap();
     let child = netns.spawn(command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log));
-    KillOnDrop(child.unwrap_or_else(|error| panic!("{error:#}; `.ci/full kubernetes` installs the programs")))
+    KillOnDrop(
+        child.unwrap_or_else(|error| panic!("{error:#}; `.ci/release kubernetes` installs the programs")),
+    )
 }
 
 /// Runs a command that must succeed, and returns its trimmed output.

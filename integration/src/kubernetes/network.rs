@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
 
-use phalanx::lab::netns::Netns;
+use phalanx_lab::netns::Netns;
 use phalanx_netlink::{Route, Veth, switch_offloads_off};
 
 use super::INITIAL_NODES;

@@ -151,7 +151,7 @@ fn containerd_settings(home: &Path) -> String {
     let path = env::var_os("PATH").unwrap_or_default();
     let mut beside_programs = env::split_paths(&path).map(|directory| directory.join("../lib/cni"));
     let plugins = beside_programs.find(|directory| directory.join("bridge").exists());
-    let plugins = plugins.expect("the CNI plugins, which `.ci/full kubernetes` installs");
+    let plugins = plugins.expect("the CNI plugins, which `.ci/release kubernetes` installs");
     let cni = json!({"bin_dir": plugins, "conf_dir": home.join("cni")});
     let cri = json!({"sandbox_image": SANDBOX_IMAGE, "disable_apparmor": true, "restrict_oom_score_adj": true, "cni": cni});
     // The first would write to /opt, and the second would load a kernel module.

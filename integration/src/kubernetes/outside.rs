@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use phalanx::lab::member::write_key;
+use phalanx_lab::member::write_key;
 
 use super::{Advertising, Cluster, NAMESPACE, spawn};
 use crate::{KillOnDrop, program};

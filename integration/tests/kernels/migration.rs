@@ -6,8 +6,8 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use phalanx::lab::privilege::raise_file_limit;
 use phalanx_integration::veth_fixture::ip;
+use phalanx_lab::privilege::raise_file_limit;
 
 use crate::failover::{VIP, advertised_mac, finish};
 use crate::network_fixture::{GuestSite, Host, PORT, Server, within};

@@ -24,11 +24,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use phalanx::lab::member::{HASH_SEED, Member};
-use phalanx::lab::metrics;
-use phalanx::lab::netns::Netns;
 use phalanx_integration::veth_fixture::ip;
 use phalanx_integration::{SiteDirectory, program};
+use phalanx_lab::member::{HASH_SEED, Member};
+use phalanx_lab::metrics;
+use phalanx_lab::netns::Netns;
 use phalanx_netlink::{Address, Mac, Netlink, NextHop, Route, Veth, merge_received, prepare_xdp_peer};
 use socket2::SockRef;
 

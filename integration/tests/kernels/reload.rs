@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 
-use phalanx::lab::metrics;
+use phalanx_lab::metrics;
 
 use crate::network_fixture::{
     Daemon, GuestSite, Host, MEMBER, NEIGHBOUR4, NEIGHBOUR6, unchecked_service, within,

@@ -24,7 +24,7 @@ const BYTES: usize = 300_000;
 
 fn metric(member: &Daemon, sample: &str) -> f64 {
     let (_, text) = member.get("/metrics").expect("metrics");
-    phalanx::lab::metrics::samples(&text).find(|(name, _)| *name == sample).map_or(0.0, |(_, value)| value)
+    phalanx_lab::metrics::samples(&text).find(|(name, _)| *name == sample).map_or(0.0, |(_, value)| value)
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn transfers_pass_through_three_members_on_virtio() {
     );
     let passes = metric(&members[0], "phalanx_packets_total{verdict=\"hit\"}");
     let (_, metrics) = members[0].get("/metrics").expect("metrics");
-    let segments = phalanx::lab::metrics::samples(&metrics)
+    let segments = phalanx_lab::metrics::samples(&metrics)
         .filter(|(name, _)| name.starts_with("phalanx_backend_packets"));
     let segments: f64 = segments.map(|(_, count)| count).sum();
     assert!(passes < segments, "{passes} packets for {segments} segments: none was merged");

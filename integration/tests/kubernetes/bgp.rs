@@ -2,10 +2,10 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use phalanx::lab::metrics;
 use phalanx_integration::bgp_router::{BgpRouter, Neighbour, ROUTER_ASN};
 use phalanx_integration::ip;
 use phalanx_integration::kubernetes::{Cluster, Host, ProxyMode, eventually};
+use phalanx_lab::metrics;
 use serde_json::{Value, json};
 
 use crate::client::{await_tcp, spread};

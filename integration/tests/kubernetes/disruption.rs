@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
 
-use phalanx::lab::traffic::{Broken, Traffic, TrafficOptions};
 use phalanx_integration::ip;
 use phalanx_integration::kubernetes::{
     Advertising, Cluster, Host, INITIAL_NODES, NAMESPACE, Pod, Pods, ProxyMode, Routes, Routing, eventually,
 };
+use phalanx_lab::traffic::{Broken, Traffic, TrafficOptions};
 use serde_json::json;
 
 use crate::addresses::reserve_pool;

@@ -1,6 +1,6 @@
 //! Phalanx as the load balancer of a real Kubernetes control plane and real kubelets.
 //!
-//! `.ci/full kubernetes` installs their programs, builds the release, and runs these tests with its image and chart.
+//! `.ci/release kubernetes` installs their programs, builds the release, and runs these tests with its image and chart.
 
 mod addresses;
 mod bgp;

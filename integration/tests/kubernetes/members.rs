@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 use std::process::Command;
 
-use phalanx::lab::metrics;
 use phalanx_integration::kubernetes::{
     Advertising, Cluster, Host, INITIAL_NODES, NAMESPACE, ProxyMode, eventually, items,
 };
 use phalanx_integration::{SOON, ip, program, within};
+use phalanx_lab::metrics;
 use serde_json::{Value, json};
 
 use crate::client::{ask, await_spread, spread};

@@ -6,9 +6,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::thread::sleep;
 use std::time::Duration;
 
-use phalanx::lab::network::{SERVICE_PORT, Topology};
-use phalanx::lab::{Action, LabOptions};
 use phalanx_integration::{Site, at, lossless, site, until};
+use phalanx_lab::network::{SERVICE_PORT, Topology};
+use phalanx_lab::{Action, LabOptions};
 use phalanx_netlink::{Family, NextHop};
 
 /// Less than the initial retransmission timeout of 1 s (RFC 6298 §2), so a connect within this time lost no packet.

@@ -3,8 +3,8 @@
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
-use phalanx::lab::network::{Host, World};
 use phalanx_integration::{NOBODY, hosts, open_directory, program, until};
+use phalanx_lab::network::{Host, World};
 use phalanx_netlink::Reachability;
 use tempfile::TempDir;
 

@@ -3,11 +3,11 @@
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::AsFd as _;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use etherparse::PacketBuilder;
-use phalanx::decap::{self, DecapArgs, DeviceKind};
-use phalanx::lab::netns::Netns;
+use phalanx_integration::{KillOnDrop, start_decapsulator};
+use phalanx_lab::netns::Netns;
 use phalanx_netlink::{Address, Route, Veth};
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -20,7 +20,7 @@ fn ip(text: &str) -> IpAddr {
 }
 
 /// Creates a sender (10.0.0.1) and a backend (10.0.0.2). The backend has the VIPs on loopback and runs a decapsulator.
-fn pair(kind: DeviceKind) -> (Netns, Netns) {
+fn pair(kind: &str) -> (Netns, Netns, KillOnDrop) {
     let sender = Netns::new("sender").expect("these tests need root");
     let backend = Netns::new("backend").expect("backend");
     for netns in [&sender, &backend] {
@@ -54,19 +54,11 @@ fn pair(kind: DeviceKind) -> (Netns, Netns) {
     let loopback = netlink.link("lo").expect("lo").index;
     netlink.add_address(&Address { index: loopback, address: ip("192.0.2.1"), prefix: 32 }).expect("v4");
     netlink.add_address(&Address { index: loopback, address: ip("2001:db8::1"), prefix: 128 }).expect("v6");
-    let device = "decap".to_owned();
-    let args = DecapArgs { device: device.clone(), kind, gue_port: GUE_PORT };
-    // The decapsulator never returns, so its thread runs until the test process exits.
-    drop(backend.spawn_thread(move || decap::run(&args)).expect("spawn"));
-    let start = Instant::now();
-    while !netlink.link(&device).is_ok_and(|link| link.up) {
-        assert!(start.elapsed() < Duration::from_secs(5), "the decapsulator makes no device");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    let decapsulator = start_decapsulator(&backend, kind, GUE_PORT);
     // The decapsulator has made its reverse path filter loose, which needs a route to the client.
     let uplink = netlink.link("eth0").expect("eth0").index;
     netlink.add_route(&Route::default_via(uplink, ip("10.0.0.1"))).expect("a default route");
-    (sender, backend)
+    (sender, backend, decapsulator)
 }
 
 /// A datagram from a client to `destination`.
@@ -94,8 +86,8 @@ fn ip6(text: &str) -> [u8; 16] {
 
 #[test]
 fn every_tunnel_delivers_to_the_vip() {
-    for kind in [DeviceKind::Tun, DeviceKind::Veth] {
-        let (sender, backend) = pair(kind);
+    for kind in ["tun", "veth"] {
+        let (sender, backend, _decapsulator) = pair(kind);
         for (service, number) in [("192.0.2.1:80", 4), ("[2001:db8::1]:80", 41)] {
             let service: SocketAddr = service.parse().expect("an address");
             let server: UdpSocket = backend.enter(|| UdpSocket::bind(service)).expect("enter").expect("bind");

@@ -6,9 +6,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use phalanx::lab::netns::Netns;
-use phalanx::lab::network::{Topology, World, WorldOptions};
 use phalanx_integration::{Connection, Site, hosts, ip, nft, program, text, until};
+use phalanx_lab::netns::Netns;
+use phalanx_lab::network::{Topology, World, WorldOptions};
 use serde_json::Value;
 
 const TIME_LIMIT: Duration = Duration::from_secs(15);

@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
-use phalanx::lab::{Action, Event, Lab, LabOptions, Mistake, Topology, metrics};
 use phalanx_flow::Method;
 use phalanx_integration::{
     SOON, assert_every_member_was_upgraded, at, deviating, forwarder, lossless_with_a_third_deviating, lossy,
     poll_until, site, start_members, without_pins, without_replication,
 };
+use phalanx_lab::{Action, Event, Lab, LabOptions, Mistake, Topology, metrics};
 
 const CONNECTIONS: u32 = 200;
 /// When the change comes, in seconds. A busy machine needs this long for the three reloads before it; a member that fails while

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use phalanx::lab::environment::{Channel, Direction, FAULT_LENGTH, Fault};
-use phalanx::lab::network::{INTERFACE, World};
-use phalanx::lab::{Action, Lab, LabOptions, Report, Topology};
 use phalanx_integration::{at, run, run_lab, site};
+use phalanx_lab::environment::{Channel, Direction, FAULT_LENGTH, Fault};
+use phalanx_lab::network::{INTERFACE, World};
+use phalanx_lab::{Action, Lab, LabOptions, Report, Topology};
 
 /// Returns the options of a run with little traffic, in which each fault lasts for `length`, 5 s after the previous one.
 fn options(faults: &[Fault], length: Duration) -> LabOptions {

@@ -1,11 +1,11 @@
 //! The members' summary of a failover agrees with what the lab's clients saw.
 
-use phalanx::lab::report::FailoverReport;
-use phalanx::lab::{Action, LabOptions};
 use phalanx_integration::{
     Site, answers, at, deviating, lossless, lossless_with_a_third_deviating, lossy, site, until,
     without_replication,
 };
+use phalanx_lab::report::FailoverReport;
+use phalanx_lab::{Action, LabOptions};
 
 const CONNECTIONS: u32 = 450;
 /// The time for which a member is suspected before it is confirmed down.

@@ -1,8 +1,8 @@
 //! The fixtures run the forwarder of the run, and notice any other.
 
-use phalanx::lab::metrics;
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{SOON, Site, forwarder, hosts, site, small_site};
+use phalanx_lab::metrics;
 use phalanx_lab::network::{World, WorldOptions};
 use serde_json::Value;
 

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use phalanx::lab::metrics::{ADMIN, Interest, Scraper};
-use phalanx::lab::netns::Netns;
+use phalanx_lab::metrics::{ADMIN, Interest, Scraper};
+use phalanx_lab::netns::Netns;
 
 /// A fake member that reads `count` when a request arrives, and replies after `delay`.
 fn slow_member(count: &Arc<AtomicU32>, delay: Duration) -> Arc<Netns> {

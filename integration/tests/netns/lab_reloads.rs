@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use phalanx::lab::{Action, Event, LabOptions, Report, ServiceChange, Topology};
 use phalanx_integration::{at, deviating, lossless_with_a_third_deviating, lossy, run, site};
+use phalanx_lab::{Action, Event, LabOptions, Report, ServiceChange, Topology};
 
 const CONNECTIONS: u32 = 100;
 /// When the change comes, in seconds. A busy machine needs this long for the three reloads before it.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use phalanx::lab::{self, Action, Event, LabOptions, Topology};
+use phalanx_lab::{self as lab, Action, Event, LabOptions, Topology};
 
 fn options() -> LabOptions {
     LabOptions {

@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex};
 use std::thread::{JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
-use phalanx::lab::netns::Netns;
-use phalanx::lab::network::{CLIENT_MTU, INTERFACE, SERVICE_PORT};
 use phalanx_integration::{SOON, Site, ip, until};
+use phalanx_lab::netns::Netns;
+use phalanx_lab::network::{CLIENT_MTU, INTERFACE, SERVICE_PORT};
 use phalanx_netlink::Mac;
 
 /// The number of long-lived connections.

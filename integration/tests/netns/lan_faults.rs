@@ -4,9 +4,9 @@ use std::net::TcpListener;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use phalanx::lab::fault_injection::LinkFault;
-use phalanx::lab::network::SERVICE_PORT;
 use phalanx_integration::{SOON, Site, ip, nft, text, until, within};
+use phalanx_lab::fault_injection::LinkFault;
+use phalanx_lab::network::SERVICE_PORT;
 use serde_json::Value;
 
 /// Members that answer ARP or NDP for a VIP, whose client is behind their router.

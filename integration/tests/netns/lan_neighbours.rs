@@ -5,8 +5,8 @@ use std::process::Output;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use phalanx::lab::network::{Host, INTERFACE};
 use phalanx_integration::{Site, ip, nft, text, until};
+use phalanx_lab::network::{Host, INTERFACE};
 use phalanx_netlink::{EthernetSocket, Mac};
 
 const VIP: &str = "10.0.1.200";

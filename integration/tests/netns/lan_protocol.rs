@@ -6,8 +6,8 @@ use std::os::fd::AsFd as _;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use phalanx::lab::network::{Host, INTERFACE, SERVICE_PORT, World};
 use phalanx_integration::{Site, until};
+use phalanx_lab::network::{Host, INTERFACE, SERVICE_PORT, World};
 use phalanx_netlink::{Address, Family, FrameSender, Link, Mac, Netlink, Route, RouteKind, Veth};
 
 /// The interface of the clients' LAN, where that is not the one on which members gossip.

@@ -4,9 +4,9 @@ use std::fs::File;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use phalanx::lab::network::{INTERFACE, SERVICE_PORT};
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{Site, ip, text, until};
+use phalanx_lab::network::{INTERFACE, SERVICE_PORT};
 use serde_json::Value;
 
 /// Starts members that answer ARP, on one segment with a client and two serving backends.

@@ -2,8 +2,8 @@
 
 use std::process::{Command, Stdio};
 
-use phalanx::lab::netns::Netns;
 use phalanx_integration::{KillOnDrop, ip, nft, program};
+use phalanx_lab::netns::Netns;
 
 const PAGE: &str = include_str!("../../../docs/start/quick-start.md");
 const README: &str = include_str!("../../../README.md");

@@ -10,10 +10,10 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use inventory::{JsonField, LogEvent, assert_kept, check_metric, columns, ensure, json_type};
-use phalanx::lab::metrics;
-use phalanx::lab::netns::Netns;
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{KillOnDrop, SOON, Site, forwarder, http, output, program, until};
+use phalanx_lab::metrics;
+use phalanx_lab::netns::Netns;
 use serde_json::Value;
 
 const HEALTH_CHECK: &str =

@@ -7,8 +7,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use phalanx::lab::{Lab, LabOptions, metrics};
 use phalanx_integration::{Site, forwarder, output, program, start_members};
+use phalanx_lab::{Lab, LabOptions, metrics};
 
 /// A generous timeout, because the machine may be busy.
 const SOON: Duration = Duration::from_secs(20);

@@ -6,8 +6,8 @@ use std::ops::{Deref, DerefMut};
 use std::thread::sleep;
 use std::time::Duration;
 
-use phalanx::lab::network::SERVICE_PORT;
 use phalanx_integration::{SOON, Site, text, until};
+use phalanx_lab::network::SERVICE_PORT;
 use phalanx_netlink::Family;
 use serde_json::{Value, json};
 

@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-use phalanx::lab::report::EventReport;
-use phalanx::lab::{Action, Event, Lab, LabOptions, Report};
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{
     assert_every_member_was_upgraded, at, deviating, lossless_with_a_third_deviating, lossy, open_directory,
     output, poll_until, program, site, start_members, without_pins, without_replication,
 };
+use phalanx_lab::report::EventReport;
+use phalanx_lab::{Action, Event, Lab, LabOptions, Report};
 
 const CONNECTIONS: u32 = 300;
 /// The log message of a daemon that adopts pinned tables.

@@ -3,8 +3,8 @@
 use std::net::{IpAddr, Ipv4Addr, TcpListener};
 use std::time::{Duration, Instant};
 
-use phalanx::lab::Lab;
 use phalanx_integration::{poll_until, xdp_site};
+use phalanx_lab::Lab;
 use phalanx_netlink::{Mac, NextHop, Route};
 
 /// The time limit for following a next-hop change: one second, plus a margin for a busy machine.

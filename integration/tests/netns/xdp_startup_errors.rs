@@ -5,8 +5,8 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use phalanx::lab::netns::Netns;
 use phalanx_integration::{open_directory, program};
+use phalanx_lab::netns::Netns;
 use phalanx_netlink::{Veth, merge_received, prepare_xdp_peer};
 
 /// Numbers of capabilities (`include/uapi/linux/capability.h`).

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use phalanx::lab::metrics;
 use phalanx_integration::program;
+use phalanx_lab::metrics;
 use phalanx_netlink::Mac;
 use serde_json::Value;
 

@@ -3,9 +3,9 @@
 use std::net::UdpSocket;
 use std::os::fd::AsFd as _;
 
-use phalanx::lab::netns::Netns;
 use phalanx_integration::bgp_router::BgpRouter;
 use phalanx_integration::{Site, ip, nft, until};
+use phalanx_lab::netns::Netns;
 use phalanx_netlink::{Veth, prepare_xdp_peer};
 
 use super::{VIP, learned, problem, recipe, until_problem};

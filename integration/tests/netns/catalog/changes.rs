@@ -3,8 +3,8 @@
 use std::io::{Read as _, Write as _};
 use std::time::Duration;
 
-use phalanx::lab::{Action, LabOptions};
 use phalanx_integration::{Connection, Site, at, backends, lossless_with_a_third_deviating, site, until};
+use phalanx_lab::{Action, LabOptions};
 
 use super::{assert_reports, document, with_catalog};
 

@@ -1,7 +1,7 @@
 //! Members that miss a change: stopped, away or partitioned.
 
-use phalanx::lab::fault_injection::{LinkFault, v4_addresses};
 use phalanx_integration::{Site, until};
+use phalanx_lab::fault_injection::{LinkFault, v4_addresses};
 use serde_json::json;
 
 use super::{LAGGING, assert_reports, document, exported, with_catalog};

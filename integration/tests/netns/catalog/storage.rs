@@ -6,10 +6,10 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use phalanx::lab::admin_socket::Edit;
-use phalanx::lab::bpffs::enter_private_mount_namespace;
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{Connection, Site, SiteBuilder, backends, until};
+use phalanx_lab::admin_socket::Edit;
+use phalanx_lab::bpffs::enter_private_mount_namespace;
 use serde_json::{Value, json};
 
 use super::{LAGGING, assert_reports, document, exported, with_catalog};

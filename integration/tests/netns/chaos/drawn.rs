@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use phalanx::lab::LabOptions;
 use phalanx_integration::{lossless, run, site};
+use phalanx_lab::LabOptions;
 
 const RUN: Duration = Duration::from_secs(60);
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use phalanx::lab::{Action, Event, LabOptions, Report, Topology};
 use phalanx_integration::{at, deviating, lossless, run, site};
+use phalanx_lab::{Action, Event, LabOptions, Report, Topology};
 
 /// Longer than a client may wait.
 const FAULT: Duration = Duration::from_secs(5);

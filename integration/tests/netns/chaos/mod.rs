@@ -6,10 +6,10 @@ mod fabric;
 
 use std::time::Duration;
 
-use phalanx::lab::{Lab, LabOptions, OwnerSite, Report, Topology};
 use phalanx_flow::Method;
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{lossless, lossy, nft, run_lab, site, without_replication};
+use phalanx_lab::{Lab, LabOptions, OwnerSite, Report, Topology};
 
 /// On a LAN and over routed links, its first step after the opening ones kills a member's daemon.
 const SEED: u64 = 3;

@@ -1,7 +1,7 @@
 //! Tests a cluster whose backends fail their health checks.
 
-use phalanx::lab::{Action, LabOptions, Report};
 use phalanx_integration::{at, run, site};
+use phalanx_lab::{Action, LabOptions, Report};
 
 /// Opens 300 connections to three health-checked backends, and disconnects backend 2 after a second. The check timeout
 /// is long, so that the other backends stay healthy on a busy machine.

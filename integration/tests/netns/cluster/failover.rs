@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use phalanx::lab::{Action, LabOptions, Topology};
 use phalanx_flow::Method;
 use phalanx_integration::{
     at, deviating, lossless_with_a_third_deviating, lossy, site, without_pins, without_replication,
 };
+use phalanx_lab::{Action, LabOptions, Topology};
 
 /// The lab's default number of long-lived connections.
 const CONNECTIONS: u32 = 2000;

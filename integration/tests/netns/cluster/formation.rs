@@ -5,8 +5,8 @@ use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use phalanx::lab::{Action, Lab, LabOptions, Topology, metrics};
 use phalanx_integration::{SOON, at, configuration, poll_until, site, start_members};
+use phalanx_lab::{Action, Lab, LabOptions, Topology, metrics};
 use serde_json::Value;
 
 /// Starts `members` members simultaneously, without traffic and with one spare host.

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use phalanx::lab::{Action, LabOptions};
 use phalanx_integration::{SMALL_TABLE, at, deviating, lossless, run, site};
+use phalanx_lab::{Action, LabOptions};
 
 const CONNECTIONS: u32 = 2200;
 /// The minimum allowed value. It is less than the two thirds of the connections that each member holds.

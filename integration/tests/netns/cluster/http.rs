@@ -8,9 +8,9 @@ use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use phalanx::lab::netns::Netns;
-use phalanx::lab::{Action, Lab, LabOptions};
 use phalanx_integration::{KillOnDrop, at, site, start_members};
+use phalanx_lab::netns::Netns;
+use phalanx_lab::{Action, Lab, LabOptions};
 use serde_json::Value;
 
 /// The size of the file that wrk fetches: more than one TCP window.

@@ -1,10 +1,10 @@
 //! Graceful joins, leaves and upgrades, and configuration reloads.
 
-use phalanx::lab::{Action, LabOptions, Topology};
 use phalanx_integration::{
     assert_every_member_was_upgraded, at, deviating, lossless_with_a_third_deviating, lossy, site,
     without_pins, without_replication,
 };
+use phalanx_lab::{Action, LabOptions, Topology};
 
 const CONNECTIONS: u32 = 600;
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use phalanx::lab::{Action, LabOptions, Report, Topology};
 use phalanx_flow::Method;
 use phalanx_integration::{at, deviating, lossless_with_a_third_deviating, lossy, site, without_replication};
+use phalanx_lab::{Action, LabOptions, Report, Topology};
 
 const CONNECTIONS: u32 = 600;
 

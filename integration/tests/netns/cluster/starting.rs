@@ -3,11 +3,11 @@
 use std::process::Command;
 use std::time::Duration;
 
-use phalanx::lab::network::CLIENT_INTERFACE;
-use phalanx::lab::{Action, Lab, LabOptions, Mistake, Topology, metrics};
 use phalanx_integration::{
     PrintLogsOnPanic, SOON, configuration, forwarder, ip, poll_until, program, site, start_members, stdout_of,
 };
+use phalanx_lab::network::CLIENT_INTERFACE;
+use phalanx_lab::{Action, Lab, LabOptions, Mistake, Topology, metrics};
 use tempfile::TempDir;
 
 /// How long a mistake lasts: three times `cluster.bootstrap_wait`. The lab then checks that the member is not ready.

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, sleep};
 use std::time::Duration;
 
-use phalanx::lab::{Action, Lab, LabOptions};
 use phalanx_flow::Method;
 use phalanx_integration::{at, site, start_members, without_replication};
+use phalanx_lab::{Action, Lab, LabOptions};
 
 const CLIENTS: usize = 300;
 /// The time between a client's datagrams. [`ROUNDS`] of them are sent before and after each event.

@@ -1,8 +1,8 @@
 //! The faults, their repairs, and the problems that they may cause.
 
-use phalanx::lab::netns::Netns;
 use phalanx_config::{GOSSIP_PORT, HANDOFF_PORT, TRANSFER_PORT};
 use phalanx_integration::{forwarder, ip, nft};
+use phalanx_lab::netns::Netns;
 use phalanx_netlink::{BpfInstruction, LoadedProgram, Tcx, TcxLink};
 
 use super::Target;

@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use phalanx::lab::netns::Netns;
+use phalanx_lab::netns::Netns;
 
 /// A process group, which is killed on drop.
 pub(super) struct Group(Child);

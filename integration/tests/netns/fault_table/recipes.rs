@@ -5,14 +5,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
 use std::time::Duration;
 
-use phalanx::lab::member::HASH_SEED;
-use phalanx::lab::metrics;
-use phalanx::lab::netns::Netns;
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::bgp_router::{BgpRouter, Neighbour};
 use phalanx_integration::{
     Daemons, SMALL_TABLE, SiteDirectory, forwarder, ip, output, program, until, within,
 };
+use phalanx_lab::member::HASH_SEED;
+use phalanx_lab::metrics;
+use phalanx_lab::netns::Netns;
 
 use super::proxies::Proxy;
 use super::traffic::{self, PORT, Server};

@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread::{self, JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
-use phalanx::lab::netns::Netns;
 use phalanx_integration::{SOON, until};
+use phalanx_lab::netns::Netns;
 
 use super::recipes::Site;
 use super::wire::{self, WireCheck};

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use phalanx::lab::netns::Netns;
 use phalanx_integration::{SOON, until};
+use phalanx_lab::netns::Netns;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::recipes::{Recipe, Site};

@@ -18,10 +18,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use phalanx::lab::member::HASH_SEED;
-use phalanx::lab::metrics;
-use phalanx::lab::netns::Netns;
 use phalanx_integration::{Daemons, SiteDirectory, forwarder, ip, program, until};
+use phalanx_lab::member::HASH_SEED;
+use phalanx_lab::metrics;
+use phalanx_lab::netns::Netns;
 
 use crate::nat::network::{FAMILIES, Family, Network};
 

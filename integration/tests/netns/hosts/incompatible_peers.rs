@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use phalanx::lab::{Action, Lab, LabOptions, metrics};
 use phalanx_integration::{at, configuration, poll_until, site, start_members};
+use phalanx_lab::{Action, Lab, LabOptions, metrics};
 use serde_json::Value;
 
 /// A generous timeout, because the machine may be busy.

@@ -4,10 +4,10 @@ use std::net::TcpListener;
 use std::os::fd::AsFd as _;
 use std::time::Duration;
 
-use phalanx::lab::netns::Netns;
-use phalanx::lab::network::{INNER_MTU, INTERFACE};
-use phalanx::lab::{Lab, LabOptions, metrics};
 use phalanx_integration::{SMALL_TABLE, poll_until, site, small_site};
+use phalanx_lab::netns::Netns;
+use phalanx_lab::network::{INNER_MTU, INTERFACE};
+use phalanx_lab::{Lab, LabOptions, metrics};
 use phalanx_netlink::{Mac, Veth};
 
 /// A generous timeout, because the machine may be busy.

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use phalanx::lab::{Lab, LabOptions, metrics};
 use phalanx_integration::{SMALL_TABLE, program, site, start_members, stdout_of, until};
+use phalanx_lab::{Lab, LabOptions, metrics};
 use phalanx_testkit::conformance::frames::frame;
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -135,7 +135,7 @@ fn connections_survive_a_reported_syn_flood() {
         stdout_of(netns, Command::new(program()).args(words))
     };
     let total = |name: &str| -> f64 {
-        let of = |member: &phalanx::lab::network::Host| {
+        let of = |member: &phalanx_lab::network::Host| {
             let mut response = None;
             until("the member serves its metrics", || {
                 response = metrics::get(&member.netns, "/metrics").ok();
@@ -202,7 +202,7 @@ fn full_flow_table_is_logged_once_by_the_full_member() {
         keep: Some(directory.path().to_owned()),
         ..site(0, &[])
     });
-    let warns_table_full = |member: &phalanx::lab::network::Host| {
+    let warns_table_full = |member: &phalanx_lab::network::Host| {
         let members: Option<serde_json::Value> = metrics::ask(&member.netns, "/v1/members");
         members.is_some_and(|members| members["warnings"].to_string().contains("flow table is full"))
     };

@@ -9,8 +9,8 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use phalanx::lab::network::{Host, INTERFACE};
 use phalanx_integration::{KillOnDrop, Site, backend_line, program, stdout_of, until};
+use phalanx_lab::network::{Host, INTERFACE};
 use phalanx_netlink::Address;
 use socket2::{MaybeUninitSlice, MsgHdr, MsgHdrMut, SockAddr, Socket};
 

@@ -5,8 +5,8 @@ use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener};
 use std::time::{Duration, Instant};
 
-use phalanx::lab::{Lab, LabOptions, metrics};
 use phalanx_integration::{open_directory, poll_until, site, start_members};
+use phalanx_lab::{Lab, LabOptions, metrics};
 use phalanx_netlink::Address;
 
 /// The chance that this many connections miss one of three backends is below one in two million.

@@ -7,10 +7,10 @@ use std::os::fd::AsRawFd as _;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use phalanx::lab::netns::Netns;
-use phalanx::lab::network::{Host, INTERFACE, Topology};
-use phalanx::lab::{Lab, LabOptions, metrics};
 use phalanx_integration::{poll_until, site, small_site};
+use phalanx_lab::netns::Netns;
+use phalanx_lab::network::{Host, INTERFACE, Topology};
+use phalanx_lab::{Lab, LabOptions, metrics};
 
 use super::interfaces::received;
 

@@ -5,10 +5,10 @@ use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, UdpSocket};
 use std::time::{Duration, Instant};
 
-use phalanx::lab::network::{Host, filter_icmp};
-use phalanx::lab::{Action, Lab, LabOptions, Topology};
 use phalanx_flow::Method;
 use phalanx_integration::{configuration, poll_until, site, start_members};
+use phalanx_lab::network::{Host, filter_icmp};
+use phalanx_lab::{Action, Lab, LabOptions, Topology};
 use tempfile::TempDir;
 
 /// The members' MTU, which leaves room for any tunnel.

@@ -5,8 +5,8 @@ use std::net::{IpAddr, TcpListener};
 use std::path::Path;
 use std::time::Duration;
 
-use phalanx::lab::{Action, Lab, LabOptions, metrics};
 use phalanx_integration::{configuration, poll_until, site, start_members};
+use phalanx_lab::{Action, Lab, LabOptions, metrics};
 use phalanx_netlink::{Mac, Route, RouteKind};
 use serde_json::Value;
 

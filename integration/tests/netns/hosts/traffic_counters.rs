@@ -4,8 +4,8 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::thread::sleep;
 use std::time::Duration;
 
-use phalanx::lab::{Lab, LabOptions, metrics};
 use phalanx_integration::{SOON, poll_until, site, start_members};
+use phalanx_lab::{Lab, LabOptions, metrics};
 use serde_json::Value;
 
 /// The port of a second service, which has the same backends.

@@ -4,9 +4,9 @@ use std::mem::MaybeUninit;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::process::Command;
 
-use phalanx::lab::{Action, Lab, LabOptions};
 use phalanx_flow::Method;
 use phalanx_integration::{PrintLogsOnPanic, configuration, output, poll_until, program, text};
+use phalanx_lab::{Action, Lab, LabOptions};
 use phalanx_netlink::{Address, Route};
 use socket2::{Domain, Protocol, Socket, Type};
 

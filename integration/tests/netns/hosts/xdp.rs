@@ -5,12 +5,12 @@ use std::net::TcpListener;
 use std::os::fd::AsFd as _;
 use std::time::Duration;
 
-use phalanx::lab::network::{Host, INTERFACE};
-use phalanx::lab::{Action, Lab, LabOptions, Topology, metrics};
 use phalanx_flow::Method;
 use phalanx_forwarder::ForwarderKind;
 use phalanx_forwarder_xdp::attach_pass;
 use phalanx_integration::{at, lossless, open_directory, poll_until, site};
+use phalanx_lab::network::{Host, INTERFACE};
+use phalanx_lab::{Action, Lab, LabOptions, Topology, metrics};
 use phalanx_netlink::{NextHop, Route, Veth, merge_received};
 
 use super::interfaces::{TIMEOUT, recreate_interface, remove, until_it_serves, until_not_ready_because};

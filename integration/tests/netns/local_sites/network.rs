@@ -10,10 +10,10 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use phalanx::lab::netns::Netns;
 use phalanx_integration::{
     Daemons, KillOnDrop, SMALL_TABLE, SiteDirectory, forwarder, ip, nft, program, within,
 };
+use phalanx_lab::netns::Netns;
 
 pub(super) const ANYCAST: &str = "192.0.2.1";
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use phalanx::lab::netns::Netns;
 use phalanx_integration::{SOON, until};
+use phalanx_lab::netns::Netns;
 
 /// Serves until it is dropped.
 pub(super) struct Server {

@@ -3,8 +3,8 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use phalanx::lab::netns::Netns;
 use phalanx_integration::{SOON, nft, until};
+use phalanx_lab::netns::Netns;
 
 use super::echo::{Connection, Server, pattern};
 use super::network::{FAMILIES, Family, ip};

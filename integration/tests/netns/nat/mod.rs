@@ -18,9 +18,9 @@ mod visibility;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::{Deref, DerefMut};
 
-use phalanx::lab::member::HASH_SEED;
-use phalanx::lab::metrics;
 use phalanx_integration::{Daemons, SiteDirectory, forwarder, program, until};
+use phalanx_lab::member::HASH_SEED;
+use phalanx_lab::metrics;
 
 use self::echo::Server;
 use self::network::{FAMILIES, Family, Network};

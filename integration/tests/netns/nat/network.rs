@@ -11,10 +11,10 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 
-use phalanx::lab::netns::Netns;
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::forwarder;
 pub(crate) use phalanx_integration::ip;
+use phalanx_lab::netns::Netns;
 use phalanx_netlink::{Address, Veth, prepare_xdp_peer, switch_offloads_off};
 
 /// The MTU between the members leaves room for hand-offs.

@@ -4,13 +4,13 @@ use std::io::{ErrorKind, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use phalanx::lab::metrics;
 use phalanx_flow::FlowKey;
 use phalanx_flow::encap::BareSegment;
 use phalanx_flow::key::TCP;
 use phalanx_flow::packet::tcp_flags;
 use phalanx_forwarder::rewrite::bare_packet;
 use phalanx_integration::{SOON, until};
+use phalanx_lab::metrics;
 use phalanx_netlink::RoutedSender;
 
 use super::echo::Connection;

@@ -3,13 +3,13 @@
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
-use phalanx::lab::netns::Netns;
 use phalanx_flow::FlowKey;
 use phalanx_flow::encap::BareSegment;
 use phalanx_flow::key::TCP;
 use phalanx_flow::packet::tcp_flags;
 use phalanx_forwarder::rewrite::bare_packet;
 use phalanx_integration::{text, until};
+use phalanx_lab::netns::Netns;
 use phalanx_netlink::RoutedSender;
 use serde_json::Value;
 

@@ -4,9 +4,9 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use phalanx::lab::netns::Netns;
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{forwarder, received_packets, until};
+use phalanx_lab::netns::Netns;
 
 use super::echo::{Connection, Server, pattern};
 use super::network::{FAMILIES, Family, Network, ip};

@@ -12,14 +12,13 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsFd as _;
 use std::time::{Duration, Instant};
 
-use phalanx::decap::{self, DecapArgs, DeviceKind};
-use phalanx::lab::netns::Netns;
 use phalanx_flow::decide::Outcome;
 use phalanx_flow::{BackendId, MemberSlot, Method};
 use phalanx_forwarder::{Counters, Forwarder as _, NextHop, NextHops, Plan, PlanBackend};
 use phalanx_forwarder_rawsock::{Config, RawsockForwarder};
-use phalanx_integration::received_packets;
 use phalanx_integration::veth_fixture::ip;
+use phalanx_integration::{received_packets, start_decapsulator};
+use phalanx_lab::netns::Netns;
 use phalanx_netlink::{Address, Mac, NextHop as Hop, Route, Veth, is_kernel_at_least, switch_offloads_off};
 use phalanx_testkit::conformance::world::World;
 
@@ -203,16 +202,10 @@ fn transfer(options: TransferOptions) -> [Counters; 2] {
         let hop = Hop::via(client.index, ip(member));
         here.add_route(&Route::new(ip(service), prefix, vec![hop])).expect("route");
     }
-    if options.method != Method::L2 {
-        let args = DecapArgs { device: "decap".to_owned(), kind: DeviceKind::Auto, gue_port: GUE_PORT };
-        // The decapsulator never returns, so its thread runs until the test process exits.
-        drop(backend.netns.spawn_thread(move || decap::run(&args)).expect("spawn"));
-        let start = Instant::now();
-        while !there.link("decap").is_ok_and(|link| link.up) {
-            assert!(start.elapsed() < TIMEOUT, "the decapsulator makes no device");
-            std::thread::sleep(Duration::from_millis(10));
-        }
-    }
+    let _decapsulator = match options.method {
+        Method::L2 => None,
+        _ => Some(start_decapsulator(&backend.netns, "auto", GUE_PORT)),
+    };
 
     let members = [&first, &second];
     let forwarders =

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use phalanx::lab::privilege::raise_file_limit;
 use phalanx_integration::Site;
+use phalanx_lab::privilege::raise_file_limit;
 
 use super::{Flows, UDP, Variant, backends_of, kill_third_member};
 

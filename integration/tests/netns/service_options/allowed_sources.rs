@@ -2,8 +2,8 @@
 
 use std::io::{Read as _, Write as _};
 
-use phalanx::lab::network::client_address;
 use phalanx_integration::{SOON, Site, until};
+use phalanx_lab::network::client_address;
 
 use super::{Flows, SILENCE, UDP, Variant, backends_of, is_answered};
 

@@ -8,8 +8,8 @@ use std::process::Command;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use phalanx::lab::privilege::raise_file_limit;
 use phalanx_integration::{KillOnDrop, Site, answers, until};
+use phalanx_lab::privilege::raise_file_limit;
 use socket2::{Domain, Socket, Type};
 
 use super::balance::PLAIN;

@@ -3,8 +3,8 @@
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, TcpStream};
 
-use phalanx::lab::network::client_address;
 use phalanx_integration::{SOON, Site, until};
+use phalanx_lab::network::client_address;
 
 use super::{Flows, SILENCE, UDP, Variant, backends_of, is_answered};
 

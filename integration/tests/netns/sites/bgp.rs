@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use phalanx::lab::{Action, LabOptions, Report, Topology, scenario};
 use phalanx_integration::{at, lossless};
+use phalanx_lab::{Action, LabOptions, Report, Topology, scenario};
 
-fn announced(count: u32, then: &[phalanx::lab::Event]) -> LabOptions {
+fn announced(count: u32, then: &[phalanx_lab::Event]) -> LabOptions {
     LabOptions { topology: Topology::Bgp, ..super::sites(count, then) }
 }
 

@@ -2,8 +2,8 @@
 
 use std::net::UdpSocket;
 
-use phalanx::lab::{Action, Lab, LabOptions, metrics};
 use phalanx_integration::{SOON, poll_until, start_members, until};
+use phalanx_lab::{Action, Lab, LabOptions, metrics};
 use serde_json::Value;
 
 const SOCKETS: u64 = 40;

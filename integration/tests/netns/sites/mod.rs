@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use phalanx::lab::{Action, Event, LabOptions, OwnerSite, Topology};
 use phalanx_integration::{at, lossless, lossy, site, without_replication};
+use phalanx_lab::{Action, Event, LabOptions, OwnerSite, Topology};
 
 mod bgp;
 mod cross_site_counters;

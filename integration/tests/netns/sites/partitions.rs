@@ -4,9 +4,9 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
-use phalanx::lab::Topology;
-use phalanx::lab::network::{World, WorldOptions};
 use phalanx_integration::{FLOWS, KillOnDrop, Site, answers, hosts, ip, nft, program, text, until};
+use phalanx_lab::Topology;
+use phalanx_lab::network::{World, WorldOptions};
 use serde_json::{Value, json};
 
 const SITES: [&str; 3] = ["berlin", "oslo", "paris"];

@@ -5,10 +5,10 @@ use std::io::Write as _;
 use std::net::IpAddr;
 use std::process::{Child, Command, Stdio};
 
-use phalanx::lab::netns::Netns;
-use phalanx::lab::network::World;
-use phalanx::lab::{Lab, LabOptions};
 use phalanx_integration::{assert_lossless, nft, run_lab, stdout_of, until};
+use phalanx_lab::netns::Netns;
+use phalanx_lab::network::World;
+use phalanx_lab::{Lab, LabOptions};
 use phalanx_netlink::{NextHop, Route};
 
 const PAGE: &str = include_str!("../../../../docs/set-up/sites.md");

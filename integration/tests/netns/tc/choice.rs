@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use phalanx::lab::network::INTERFACE;
 use phalanx_integration::{Connection, Site, until};
+use phalanx_lab::network::INTERFACE;
 use phalanx_netlink::Tcx;
 
 use super::{configure_kind, untuned_with};

@@ -3,9 +3,9 @@
 mod choice;
 mod offloads;
 
-use phalanx::lab::network::{World, WorldOptions};
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{Site, hosts};
+use phalanx_lab::network::{World, WorldOptions};
 
 /// Builds a site of tc members whose hosts have the kernel's default settings.
 fn untuned(options: WorldOptions) -> Site {

@@ -5,8 +5,8 @@ use std::os::fd::AsFd as _;
 use std::process::Command;
 use std::time::Duration;
 
-use phalanx::lab::network::{INNER_MTU, INTERFACE, WorldOptions};
 use phalanx_integration::{KillOnDrop, SOON, Site, hosts, ip, program, stdout_of, transfer_both_ways, until};
+use phalanx_lab::network::{INNER_MTU, INTERFACE, WorldOptions};
 use phalanx_netlink::{Veth, set_option, switch_offloads_off};
 
 use super::{configure_kind, untuned, untuned_with};

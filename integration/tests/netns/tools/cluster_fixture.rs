@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use phalanx::lab::metrics::ADMIN;
-use phalanx::lab::traffic::{Traffic, TrafficOptions};
 use phalanx_integration::{Site, until};
+use phalanx_lab::metrics::ADMIN;
+use phalanx_lab::traffic::{Traffic, TrafficOptions};
 
 /// The number of members, and of backends.
 pub(super) const COUNT: u32 = 2;

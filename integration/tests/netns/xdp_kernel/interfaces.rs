@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 
 use aya::programs::links::FdLink;
 use aya::programs::{Xdp, XdpMode};
-use phalanx::lab::bpffs::Pins;
-use phalanx::lab::netns::Netns;
 use phalanx_forwarder::Forwarder as _;
 use phalanx_forwarder::engine::TableLimits;
 use phalanx_forwarder_xdp::abi::ENTRY;
 use phalanx_forwarder_xdp::object::OBJECT;
 use phalanx_forwarder_xdp::{StartError, XdpForwarder, attach_pass, attached_program, detach};
 use phalanx_integration::open_directory;
+use phalanx_lab::bpffs::Pins;
+use phalanx_lab::netns::Netns;
 use phalanx_netlink::{Mac, Veth};
 use phalanx_testkit::conformance::frames::OUR_MAC;
 use phalanx_testkit::conformance::world::World;

@@ -22,8 +22,6 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use phalanx::lab::bpffs::Pins;
-use phalanx::lab::netns::Netns;
 use phalanx_flow::decide::Outcome;
 use phalanx_flow::{FlowEvent, FlowFlags, FlowKey, FlowState, Record};
 use phalanx_forwarder::engine::TableLimits;
@@ -31,6 +29,8 @@ use phalanx_forwarder::{Drop as Reason, FlowTable as _, Forwarder, RowSet, Upser
 use phalanx_forwarder_xdp::object::map_sizes;
 use phalanx_forwarder_xdp::{Config, StartError, XdpForwarder, pinned_entries};
 use phalanx_integration::open_directory;
+use phalanx_lab::bpffs::Pins;
+use phalanx_lab::netns::Netns;
 use phalanx_netlink::{Mac, Veth, merge_received, prepare_xdp_peer};
 use phalanx_testkit::conformance::frames::{OUR_MAC, frame};
 use phalanx_testkit::conformance::world::{OUR_ADDRESS, World, backends, ip};

@@ -1,7 +1,7 @@
 //! The firewalls and routers that are healthy, but differ from the plain network.
 
-use phalanx::lab::netns::Netns;
 use phalanx_integration::{ip, nft};
+use phalanx_lab::netns::Netns;
 
 use super::super::recipes::Site;
 use super::super::traffic::PORT;

@@ -5,9 +5,9 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
-use phalanx::lab::OwnerSite;
-use phalanx::lab::wan::Quality;
 use phalanx_integration::SOON;
+use phalanx_lab::OwnerSite;
+use phalanx_lab::wan::Quality;
 
 use super::super::traffic::{DOWNLOAD, DOWNLOAD_BYTES, connect};
 use super::network::{CUT, SOUND};

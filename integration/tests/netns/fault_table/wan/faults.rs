@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use phalanx::lab::wan::Quality;
+use phalanx_lab::wan::Quality;
 
 use super::network::{CUT, SOUND};
 use super::recipes::{Recipe, Sites};

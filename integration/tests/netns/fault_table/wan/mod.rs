@@ -14,10 +14,10 @@ use std::collections::BTreeSet;
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
-use phalanx::lab::OwnerSite;
-use phalanx::lab::netns::Netns;
 use phalanx_integration::http::problem_codes;
 use phalanx_integration::within;
+use phalanx_lab::OwnerSite;
+use phalanx_lab::netns::Netns;
 
 use self::faults::{FAULTS, Fault};
 use self::network::CUT;

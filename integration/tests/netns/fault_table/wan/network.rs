@@ -11,11 +11,11 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use phalanx::lab::netns::Netns;
-use phalanx::lab::wan::{End, Quality, Wan};
 use phalanx_flow::encap::GENEVE_LENGTH;
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{forwarder, ip};
+use phalanx_lab::netns::Netns;
+use phalanx_lab::wan::{End, Quality, Wan};
 
 use crate::nat::network::{cable, host, prepare_for_xdp};
 

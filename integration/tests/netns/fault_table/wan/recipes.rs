@@ -6,12 +6,12 @@ use std::ops::Range;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use phalanx::lab::member::HASH_SEED;
-use phalanx::lab::{OwnerSite, metrics};
 use phalanx_integration::bgp_router::{BgpRouter, Neighbour};
 use phalanx_integration::{
     Daemons, KillOnDrop, SMALL_TABLE, SOON, SiteDirectory, forwarder, ip, program, within,
 };
+use phalanx_lab::member::HASH_SEED;
+use phalanx_lab::{OwnerSite, metrics};
 
 use super::super::traffic::{self, PORT, Server};
 use super::network::{BACKEND, FIRST_SOURCE, LAN, MemberHost, Network, ROUTED, ROUTER, address, name};

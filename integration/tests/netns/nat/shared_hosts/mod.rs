@@ -7,14 +7,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
 use std::time::Duration;
 
-use phalanx::lab::member::HASH_SEED;
-use phalanx::lab::metrics;
-use phalanx::lab::netns::Netns;
 use phalanx_flow::encap::hand_off_overhead;
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{
     Daemons, SOON, SiteDirectory, forwarder, nft, output, program, stdout_of, text, until,
 };
+use phalanx_lab::member::HASH_SEED;
+use phalanx_lab::metrics;
+use phalanx_lab::netns::Netns;
 use serde_json::Value;
 
 use super::echo::{Connection, Server};

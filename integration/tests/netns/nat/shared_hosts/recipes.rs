@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use phalanx::lab::netns::Netns;
 use phalanx_integration::{KillOnDrop, nft, output, stdout_of, text, until};
+use phalanx_lab::netns::Netns;
 
 use super::super::echo::{Connection, Server};
 use super::super::network::{Family, cable, host, ip, prepare_for_xdp};

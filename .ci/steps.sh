@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Runs named steps, some of them in the background, and reports their results and times. Sourced by `run` and `full`.
+# Runs named steps, some of them in the background, and reports their results and times. Sourced by the scripts.
 #
 # The step `some-name` is the function `step_some_name`. It runs at most once per start of the script, and a failure does not
 # stop the other steps. `.ci/test-steps` tests this file.

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# The build cache, package installation, and the build that the steps share. Sourced by `run` and `full`.
+# The build cache, package installation, and the build that the steps share. Sourced by the scripts.
 
 export PHALANX_CACHE=${PHALANX_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/phalanx}
 PHALANX_CACHE=$(realpath --canonicalize-missing "$PHALANX_CACHE")
@@ -80,7 +80,7 @@ step_build() {
     install_nextest
     rm -rf "$programs"
     mkdir -p "$programs"
-    cargo build "${tests[@]}" --bins --example transfer --example trials --example kubernetes_scale \
+    cargo build "${tests[@]}" --bins --example trials --example kubernetes_scale \
         --message-format=json-render-diagnostics |
         jq --raw-output 'select(.executable) | "\(.target.name) \(.executable)"' |
         while read -r name executable; do cp "$executable" "$programs/$name"; done

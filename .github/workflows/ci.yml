@@ -1,6 +1,6 @@
 # Runs the gate, `.ci/run`, and cargo-deny for each pull request and each push to main.
 #
-# THIS WORKFLOW HAS NEVER RUN ON GITHUB. Only actionlint has checked it (`.ci/full workflow`).
+# THIS WORKFLOW HAS NEVER RUN ON GITHUB. Only actionlint has checked it (`.ci/release workflow`).
 name: CI
 
 on:

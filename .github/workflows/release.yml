@@ -1,7 +1,7 @@
 # Publishes the folder of `cargo xtask release` for a tag such as v1.2.3.
 #
-# THIS WORKFLOW HAS NEVER RUN. Only actionlint has checked it (`.ci/full workflow`).
-# It runs no tests: pass `.ci/run`, `.ci/full` and `.ci/full release` before you tag. See docs/contributing/releasing.md.
+# THIS WORKFLOW HAS NEVER RUN. Only actionlint has checked it (`.ci/release workflow`).
+# It runs no tests: pass `.ci/run`, `.ci/full`, `.ci/soak` and `.ci/release` before you tag. See docs/contributing/releasing.md.
 name: Release
 
 on:

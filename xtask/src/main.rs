@@ -122,7 +122,7 @@ enum Bench {
     /// Time until 1,000 VIPs have reached four BGP routers. Needs root and BIRD.
     Bgp,
     /// Time until a change in Kubernetes is in force, and a member's memory, with 500 Services. Needs root and the
-    /// programs that `.ci/full kubernetes` installs.
+    /// programs that `.ci/release kubernetes` installs.
     Kubernetes,
     /// Time to apply one change among 1,000 members or backends, compared with a full rebuild.
     Ranking,

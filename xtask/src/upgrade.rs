@@ -46,6 +46,8 @@ enum Release {
     V0_6,
     #[value(name = "0.7")]
     V0_7,
+    #[value(name = "0.8")]
+    V0_8,
 }
 
 impl Release {
@@ -58,6 +60,7 @@ impl Release {
             Self::V0_5 => "d82f4eb9",
             Self::V0_6 => "2b3d0fc7",
             Self::V0_7 => "e3f6c480",
+            Self::V0_8 => "884d8160",
         }
     }
 

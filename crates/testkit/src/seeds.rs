@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-/// The environment variable that selects all seeds. `.ci/full` sets it.
+/// The environment variable that selects all seeds. `.ci/soak` sets it.
 const ALL_SEEDS: &str = "PHALANX_ALL_SEEDS";
 
 /// `cargo test` runs one seed in this many, which keeps it quick for a first-time user.

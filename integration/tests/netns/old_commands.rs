@@ -8,7 +8,7 @@ use phalanx_integration::{Site, stdout_of, until};
 use serde_json::json;
 
 /// Each release's commit, and the commands that it added.
-const RELEASES: [(&str, &[&str]); 7] = [
+const RELEASES: [(&str, &[&str]); 8] = [
     ("c412739", &["members", "services", "explain CLIENT VIP"]),
     ("c7b7256", &["drain web BACKEND --socket SOCKET", "undrain web BACKEND --socket SOCKET"]),
     ("842021d0", &["status", "connections", "export --socket SOCKET", "reload --socket SOCKET"]),
@@ -27,6 +27,7 @@ const RELEASES: [(&str, &[&str]); 7] = [
     ),
     ("2b3d0fc7", &["rebalance sticky --release-pins --dry-run --socket SOCKET"]),
     ("e3f6c480", &[]),
+    ("884d8160", &["drain --host BACKEND --keep-others --dry-run --force --socket SOCKET"]),
 ];
 
 /// The first release with `phalanx forget`. That command needs a member that has failed, so it has a test of its own.

@@ -1,0 +1,81 @@
+# shellcheck shell=bash
+# The tools and programs of the namespace tests, and the functions that run them. Sourced by `full`, `soak` and `release`.
+# shellcheck disable=SC2034,SC2154 # workspace.sh sets `programs` and `tools`, and the scripts read the variables here.
+
+readonly optimised=$PWD/target/ci/phalanx-release
+# The releases that `cargo xtask upgrade` knows, oldest first.
+readonly OLD_RELEASES=(0.1 0.2 0.3 0.4 0.5 0.6 0.7 0.8)
+
+# The options that restrict `namespace_tests` to the areas on the command line.
+area_options=()
+
+step_install() {
+    install_packages bind9-dnsutils bird2 build-essential conntrack curl etcd-server frr gobgpd haproxy iperf3 iproute2 \
+        iputils-ping jq keepalived mariadb-server nftables nginx-light openssl patroni pdns-backend-bind pdns-server postgresql \
+        python3-etcd python3-grpcio python3-venv redis-server tftpd-hpa vsftpd wireguard-go wireguard-tools wrk
+    mkdir -p "$tools/bin"
+    cd "$tools" || return
+    # Installing the Prometheus package would start a server.
+    if [[ ! -x bin/promtool ]]; then
+        rm -f prometheus_*.deb
+        apt-get download -qq -o APT::Sandbox::User=root prometheus
+        dpkg-deb --extract prometheus_*.deb prometheus
+        ln -sf "$PWD"/prometheus/usr/bin/{prometheus,promtool} bin/
+    fi
+    [[ -x venv/bin/pip ]] || python3 -m venv venv
+    venv/bin/pip install --quiet --disable-pip-version-check openapi-python-client==0.29.1 \
+        'cyclonedx-python-lib[json-validation]==11.*'
+}
+
+# The program as it is released.
+step_optimised() {
+    needs install
+    cargo build --quiet --release --locked --package phalanx --bin phalanx --features kubernetes
+    cp --remove-destination target/release/phalanx "$optimised"
+}
+
+# namespace_tests FORWARDER PROFILE [OPTION]...: tests the release build. The gate tests the dev build, which needs more CPU time.
+namespace_tests() {
+    needs install build optimised
+    PATH=$tools/venv/bin:$PATH PHALANX_FORWARDER=$1 PHALANX_PROGRAM=$optimised \
+        nextest run --profile "$2" "${area_options[@]}" "${@:3}"
+}
+
+# old_program RELEASE: builds it once, and keeps it in target/upgrade.
+old_program() {
+    needs build
+    "$programs/xtask" upgrade --from "$1" --build-only
+}
+
+# upgrade_from RELEASE: a rolling upgrade under traffic, with each forwarder that the release has.
+upgrade_from() {
+    needs install build optimised "old-program-$1"
+    "$programs/xtask" upgrade --from "$1" --program "$optimised"
+}
+
+# define_step NAME COMMAND...
+define_step() { eval "step_${1//-/_}() { ${*:2}; }"; }
+
+# define_upgrade RELEASE: defines the steps old-program-RELEASE and upgrade-RELEASE.
+define_upgrade() {
+    define_step "old-program-$1" old_program "$1"
+    define_step "upgrade-$1" upgrade_from "$1"
+}
+
+# select_steps_and_areas ARGUMENT...: sets `selected` and `area_options`. An argument that is no step, nor the first word of
+# one, is an area: the beginning of the names of tests. Areas without a step select the steps of the namespace tests.
+select_steps_and_areas() {
+    local argument steps=() areas=()
+    for argument; do
+        if all_steps | awk -v word="$argument-" 'index($0 "-", word) == 1 { found = 1 } END { exit !found }'; then
+            steps+=("$argument")
+        else
+            areas+=("$argument")
+        fi
+    done
+    for argument in "${areas[@]}"; do
+        area_options+=(--filterset "test(/^$argument/)")
+    done
+    ((${#steps[@]} > 0)) || steps=(netns)
+    selected=$(select_steps "${steps[@]}")
+}

@@ -8,14 +8,18 @@
 
 pub mod bgp_router;
 mod bulk_transfer;
+pub mod clients;
 mod command;
 mod fixture;
 mod forwarder;
 pub mod http;
 pub mod kubernetes;
 pub mod many_services;
+pub mod network;
 pub mod postgresql;
+pub mod server;
 pub mod veth_fixture;
+pub mod wan;
 
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;

@@ -129,6 +129,10 @@ enum Bench {
     /// Transfer of a million flows to a joining daemon, compared with a plain QUIC stream, and the packet rate
     /// meanwhile. Needs root.
     Transfer,
+    /// Stalls of keepalived with HAProxy under the faults of the README's pair. Needs root, nft and both programs.
+    Proxies,
+    /// What each `owner_site` costs a client whose VIP and backend are at its own site. Needs root.
+    Wan,
 }
 
 fn main() -> ExitCode {
@@ -226,12 +230,14 @@ fn bench(root: &Path, which: Bench, arguments: &[String]) -> Result<()> {
         Bench::Bgp => "bgp",
         Bench::Kubernetes => "kubernetes_scale",
         Bench::Transfer => "transfer",
+        Bench::Proxies => "proxies",
+        Bench::Wan => "wan",
         Bench::Ranking => {
             let run = ["bench", "-p", "phalanx-bench", "--features", "criterion", "--bench", "ranking", "--"];
             return execute(cargo(root, &run).args(arguments));
         }
     };
-    let starts_daemons = !matches!(which, Bench::Rawsock | Bench::Xdp);
+    let starts_daemons = !matches!(which, Bench::Proxies | Bench::Rawsock | Bench::Xdp);
     if starts_daemons && !arguments.iter().any(|argument| argument.starts_with("--program")) {
         let features = if matches!(which, Bench::Kubernetes) { &release::FEATURES[..] } else { &[] };
         execute(cargo(root, &["build", "--release", "-p", "phalanx", "--bin", "phalanx"]).args(features))?;

@@ -6,11 +6,12 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use phalanx_integration::server::Server;
 use phalanx_integration::veth_fixture::ip;
 use phalanx_lab::privilege::raise_file_limit;
 
 use crate::failover::{VIP, advertised_mac, finish};
-use crate::network_fixture::{GuestSite, Host, PORT, Server, within};
+use crate::network_fixture::{GuestSite, Host, PORT, within};
 
 mod machine;
 mod manual;

@@ -16,7 +16,7 @@
 use std::cell::Cell;
 use std::fmt::Write as _;
 use std::io::{self, Read as _, Write as _};
-use std::net::{IpAddr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv6Addr, Shutdown, SocketAddr, TcpStream};
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -24,13 +24,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use phalanx_integration::server::Server;
 use phalanx_integration::veth_fixture::ip;
 use phalanx_integration::{SiteDirectory, program};
 use phalanx_lab::member::{HASH_SEED, Member};
 use phalanx_lab::metrics;
 use phalanx_lab::netns::Netns;
 use phalanx_netlink::{Address, Mac, Netlink, NextHop, Route, Veth, merge_received, prepare_xdp_peer};
-use socket2::SockRef;
 
 pub(crate) const VIP4: &str = "192.0.2.1";
 pub(crate) const VIP6: &str = "2001:db8::1";
@@ -308,19 +308,11 @@ impl Host {
 
     /// Starts a server for [`Self::upload`] on [`PORT`] of all addresses. It replies with the number of bytes it received.
     pub(crate) fn serve(&self) -> Server {
-        let listener = self.netns.listen((Ipv6Addr::UNSPECIFIED, PORT).into(), 1024).expect("listen");
-        listener.set_nonblocking(false).expect("make the listener block");
-        let server = Server(listener.try_clone().expect("clone the listener"));
-        thread::spawn(move || {
-            while let Ok((mut stream, _)) = listener.accept() {
-                thread::spawn(move || {
-                    stream.set_read_timeout(Some(Duration::from_secs(60)))?;
-                    let bytes = io::copy(&mut stream, &mut io::sink())?;
-                    write!(stream, "{bytes}")
-                });
-            }
-        });
-        server
+        Server::start(&self.netns, (Ipv6Addr::UNSPECIFIED, PORT).into(), |mut stream| {
+            stream.set_read_timeout(Some(Duration::from_secs(60)))?;
+            let bytes = io::copy(&mut stream, &mut io::sink())?;
+            write!(stream, "{bytes}")
+        })
     }
 
     /// Uploads `bytes` to a VIP. Fails unless the server confirms all of them within `seconds`.
@@ -344,16 +336,6 @@ impl Host {
             return Err(io::Error::other(format!("the server confirmed {reply:?} of {bytes} bytes")));
         }
         Ok(())
-    }
-}
-
-/// A running server. It stops accepting when dropped.
-pub(crate) struct Server(TcpListener);
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        // Shutting a listener down makes the blocked `accept` fail, which ends the server's thread.
-        let _ = SockRef::from(&self.0).shutdown(Shutdown::Both);
     }
 }
 

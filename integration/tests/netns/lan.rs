@@ -1,12 +1,13 @@
 //! Two members on a LAN without ECMP. One answers ARP and neighbour discovery for the VIP, as with VRRP. Needs root.
 
 use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::{JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
+use phalanx_integration::server::{Server, echo};
 use phalanx_integration::{SOON, Site, ip, until};
 use phalanx_lab::netns::Netns;
 use phalanx_lab::network::{CLIENT_MTU, INTERFACE, SERVICE_PORT};
@@ -28,8 +29,7 @@ const TWO_LOST: Duration = Duration::from_millis(6500);
 /// Starts two members on a segment with a backend and a client. Those in `answering` have `answer_arp`.
 fn start(ipv6: bool, answering: &[u32]) -> Site {
     let mut lan = Site::builder(2).backends(1).ipv6(ipv6).on_link().build();
-    let listener = lan.listen(0, lan.vip(SERVICE_PORT));
-    std::thread::spawn(move || serve(&listener));
+    Server::on(lan.listen(0, lan.vip(SERVICE_PORT)), echo).detach();
     for id in lan.ids() {
         lan.file.member_lines = format!("answer_arp = {}", answering.contains(&id));
         lan.configure(id, &lan.web());
@@ -67,17 +67,6 @@ fn flush_neighbour(lan: &Site) {
     let mut netlink = lan.client().netlink().expect("netlink");
     let index = netlink.link(INTERFACE).expect("an interface").index;
     let _ = netlink.delete_neighbour(index, lan.file.service);
-}
-
-/// Echoes data until the client closes.
-fn serve(listener: &TcpListener) {
-    for stream in listener.incoming() {
-        let Ok(mut stream) = stream else { return };
-        std::thread::spawn(move || {
-            let mut bytes = [0; 8];
-            while stream.read_exact(&mut bytes).is_ok() && stream.write_all(&bytes).is_ok() {}
-        });
-    }
 }
 
 /// The clients' statistics since they were last taken.

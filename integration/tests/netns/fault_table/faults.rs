@@ -1,14 +1,14 @@
 //! The faults, their repairs, and the problems that they may cause.
 
 use phalanx_config::{GOSSIP_PORT, HANDOFF_PORT, TRANSFER_PORT};
+use phalanx_integration::clients::Kind;
+use phalanx_integration::network::{Family, attach_accepting_program};
 use phalanx_integration::{forwarder, ip, nft};
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::{BpfInstruction, LoadedProgram, Tcx, TcxLink};
+use phalanx_netlink::TcxLink;
 
 use super::Target;
 use super::recipes::{BYSTANDER, Recipe, Site};
-use super::traffic::Kind;
-use crate::nat::network::Family;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
@@ -71,12 +71,8 @@ const OF_ISOLATION: &[&str] = &[
 ];
 
 impl Fault {
-    pub(super) fn applies(self, recipe: Recipe, target: Target) -> bool {
-        match self {
-            Self::RestartAll => target == Target::Holder && forwarder().is_in_kernel(),
-            Self::TransferBlocked | Self::HandOffsBlocked => recipe != Recipe::Proxies,
-            _ => true,
-        }
+    pub(super) fn applies(self, target: Target) -> bool {
+        self != Self::RestartAll || target == Target::Holder && forwarder().is_in_kernel()
     }
 
     /// Returns true if the server on the member is out of the clients' reach.
@@ -99,7 +95,7 @@ impl Fault {
     /// The problems that name the cause. One of them must be reported.
     pub(super) fn causes(self, recipe: Recipe) -> &'static [&'static str] {
         match (self, recipe) {
-            (_, Recipe::Proxies) | (Self::Restart | Self::RestartAll, _) => &[],
+            (Self::Restart | Self::RestartAll, _) => &[],
             (Self::PowerLoss | Self::Kill, _) => &["member_down"],
             (Self::Pause, _) => &["member_down", "member_paused"],
             (Self::Cable, _) => &["interface_unavailable"],
@@ -141,10 +137,10 @@ impl Fault {
         match self {
             Self::PowerLoss => {
                 set_ports(site, id, "down");
-                site.kill(id);
-                site.lose_memory(id);
+                site.daemons.kill(id);
+                site.daemons.detach(id);
             }
-            Self::Kill => site.kill(id),
+            Self::Kill => site.daemons.kill(id),
             Self::Restart => site.restart(&[id]),
             Self::RestartAll => site.restart(&Vec::from_iter(1..=site.recipe.members())),
             Self::Pause => site.pause(id),
@@ -157,7 +153,6 @@ impl Fault {
                     &format!("route replace default via {}", Family::V4.address(1, BYSTANDER)),
                 )
             }
-            Self::GossipBlocked if site.recipe == Recipe::Proxies => block(site.host(id), "ip protocol vrrp"),
             Self::GossipBlocked => block(site.host(id), &format!("udp dport {GOSSIP_PORT}")),
             Self::TransferBlocked => block(site.host(id), &format!("udp dport {TRANSFER_PORT}")),
             Self::HandOffsBlocked => {
@@ -176,9 +171,9 @@ impl Fault {
         match self {
             Self::PowerLoss => {
                 set_ports(site, id, "up");
-                site.spawn(id);
+                site.daemons.spawn(id);
             }
-            Self::Kill => site.spawn(id),
+            Self::Kill => site.daemons.spawn(id),
             Self::Restart | Self::RestartAll => {}
             Self::Pause => site.resume(id),
             Self::Cable => set_front_port(site, id, "up"),
@@ -207,12 +202,4 @@ fn block(host: &Netns, selector: &str) {
         host,
         &format!("table inet fault {{ chain c {{ type filter hook input priority 0; {selector} drop; }}; }}"),
     );
-}
-
-pub(super) fn attach_accepting_program(host: &Netns) -> TcxLink {
-    // `ret #0`, which is `TC_ACT_OK`.
-    let program =
-        LoadedProgram::load("agent", &[BpfInstruction { code: 6, jt: 0, jf: 0, k: 0 }], None).unwrap();
-    let index = host.netlink().unwrap().link("eth0").unwrap().index;
-    host.enter(Tcx::open).unwrap().unwrap().link_first(index, &program).expect("tcx, of Linux 6.6")
 }

@@ -7,10 +7,8 @@
 //! that follows one on its own.
 
 mod faults;
-mod proxies;
 mod recipes;
 mod surroundings;
-mod traffic;
 mod variants;
 mod wan;
 mod wire;
@@ -19,12 +17,13 @@ use std::collections::BTreeSet;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use phalanx_integration::clients::{self, Traffic};
+
 use self::faults::{FAULTS, Fault};
 use self::recipes::{Recipe, Site};
-use self::traffic::Traffic;
 
 /// Every connection of the pool is idle at some fault, and is used during it.
-const WARM_UP: Duration = traffic::POOL_INTERVAL;
+const WARM_UP: Duration = clients::POOL_INTERVAL;
 const LEAST_FAULT: Duration = Duration::from_secs(8);
 /// The time by which service must have resumed, and the cause must be reported.
 const LONGEST_FAULT: Duration = Duration::from_secs(25);
@@ -47,13 +46,12 @@ fn is_selected(fault: &impl std::fmt::Debug) -> bool {
 fn check(recipe: Recipe, target: Target) {
     let mut site = Site::start(recipe);
     let mut failures = Vec::new();
-    for fault in FAULTS.into_iter().filter(is_selected).filter(|fault| fault.applies(recipe, target)) {
+    for fault in FAULTS.into_iter().filter(is_selected).filter(|fault| fault.applies(target)) {
         let (stalls, found) = run_cell(&mut site, target, fault);
         println!("| {recipe:?} | {target:?} | {fault:?} | {stalls} | {}", found.join("; "));
         failures.extend(found.into_iter().map(|failure| format!("{fault:?}: {failure}")));
     }
-    // keepalived and HAProxy are only measured.
-    assert!(failures.is_empty() || recipe == Recipe::Proxies, "{}", failures.join("\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 /// Returns the stalls, and what has failed.
@@ -76,7 +74,7 @@ fn run_cell(site: &mut Site, target: Target, fault: Fault) -> (String, Vec<Strin
         sleep(Duration::from_millis(500));
         reported.extend(site.problems());
         is_named = causes.is_empty() || causes.iter().any(|cause| reported.contains(*cause));
-        has_resumed = has_resumed || traffic::is_served(site);
+        has_resumed = has_resumed || site.is_served();
         // The member may have moved in front before the program took an echo, and then has nothing to report.
         if fault == Fault::ForeignProgram
             && !is_named
@@ -132,6 +130,4 @@ rows! {
     bgp_with_faults_of_one_of_three: Bgp, Holder;
     shared_hosts_with_faults_of_the_holder: SharedHosts, Holder;
     shared_hosts_with_faults_of_another: SharedHosts, Other;
-    proxies_with_faults_of_the_holder: Proxies, Holder;
-    proxies_with_faults_of_the_standby: Proxies, Other;
 }

@@ -2,21 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-use std::process::Command;
 use std::time::Duration;
 
-use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::bgp_router::{BgpRouter, Neighbour};
-use phalanx_integration::{
-    Daemons, SMALL_TABLE, SiteDirectory, forwarder, ip, output, program, until, within,
-};
+use phalanx_integration::clients::{self, PORT, Server};
+use phalanx_integration::network::{Family, Network};
+use phalanx_integration::{Daemons, SMALL_TABLE, SiteDirectory, forwarder, ip, program, until, within};
 use phalanx_lab::member::HASH_SEED;
 use phalanx_lab::metrics;
 use phalanx_lab::netns::Netns;
-
-use super::proxies::Proxy;
-use super::traffic::{self, PORT, Server};
-use crate::nat::network::{Family, Network};
 
 const V4: Family = Family::V4;
 
@@ -36,8 +30,6 @@ pub(super) enum Recipe {
     Bgp,
     /// Three members with ARP and `snat`, each beside a server.
     SharedHosts,
-    /// keepalived and HAProxy in the place of [`Self::Pair`].
-    Proxies,
 }
 
 impl Recipe {
@@ -84,11 +76,10 @@ impl Recipe {
     }
 }
 
-/// A recipe's running members or proxies, and its servers.
+/// A recipe's running members, and its servers.
 pub(super) struct Site {
     pub(super) recipe: Recipe,
     pub(super) daemons: Daemons,
-    proxies: Vec<Proxy>,
     _servers: Vec<Server>,
     _router: Option<BgpRouter>,
     _bystander: Netns,
@@ -124,12 +115,6 @@ impl Site {
                 &program(),
                 SiteDirectory::temporary().with_pins(),
             ),
-            proxies: network
-                .members
-                .iter()
-                .filter(|_| recipe == Recipe::Proxies)
-                .map(|_| Proxy::default())
-                .collect(),
             _servers: servers,
             _router: router,
             _bystander: network.add_host(BYSTANDER),
@@ -137,7 +122,7 @@ impl Site {
         };
         for id in 1..=recipe.members() {
             site.configure(id);
-            site.spawn(id);
+            site.daemons.spawn(id);
         }
         site.until_settled();
         site
@@ -181,17 +166,14 @@ impl Site {
     }
 
     pub(super) fn until_settled(&self) {
-        if self.recipe == Recipe::Proxies {
-            let has_vip = |id| ip(self.host(id), "address").contains(&self.recipe.vip().ip().to_string());
-            until("the first proxy has the VIP", || has_vip(1) && !has_vip(2));
-            // After both were master, the router may keep the backup's MAC address for a minute.
-            ip(&self.network.router, "neighbour flush dev eth0");
-        } else {
-            self.daemons.until_settled();
-        }
+        self.daemons.until_settled();
         within(phalanx_integration::SOON, Duration::from_millis(300), "clients are served", || {
-            traffic::is_served(self)
+            self.is_served()
         });
+    }
+
+    pub(super) fn is_served(&self) -> bool {
+        clients::is_served_from(&self.network.client, self.recipe.vip())
     }
 
     /// The codes of the problems that any running member lists.
@@ -199,82 +181,39 @@ impl Site {
         self.daemons.problem_codes()
     }
 
-    pub(super) fn spawn(&mut self, id: u32) {
-        let Some(proxy) = self.proxies.get_mut(id as usize - 1) else { return self.daemons.spawn(id) };
-        let ends = [self.recipe.vip(), (self.recipe.backend(), PORT).into()];
-        proxy.start(&self.network.members[id as usize - 1], self.daemons.directory.path(), id, ends);
-    }
-
-    /// Kills the daemon, or HAProxy.
-    pub(super) fn kill(&mut self, id: u32) {
-        match self.proxies.get_mut(id as usize - 1) {
-            Some(proxy) => proxy.haproxy = None,
-            None => self.daemons.kill(id),
-        }
-    }
-
-    /// Removes what outlives a killed process, but not a power loss.
-    pub(super) fn lose_memory(&mut self, id: u32) {
-        if let Some(proxy) = self.proxies.get_mut(id as usize - 1) {
-            proxy.keepalived = None;
-            let vip = format!("{}/24", self.recipe.vip().ip());
-            output(self.host(id), Command::new("ip").args(["address", "del", &vip, "dev", "eth0"]));
-        } else {
-            self.daemons.detach(id);
-        }
-    }
-
     pub(super) fn stop(&mut self, id: u32) {
         self.daemons.member_mut(id).leave().unwrap();
         until("the daemon has exited", || self.daemons.has_left(id));
     }
 
-    /// Stops the daemons or HAProxy together, and starts each as soon as it has exited.
+    /// Stops the daemons together, and starts each as soon as it has exited.
     pub(super) fn restart(&mut self, ids: &[u32]) {
-        if self.recipe == Recipe::Proxies {
-            ids.iter().for_each(|id| self.kill(*id));
-            return ids.iter().for_each(|id| self.spawn(*id));
-        }
         ids.iter().for_each(|id| self.daemons.member_mut(*id).leave().unwrap());
         let mut stopping = ids.to_vec();
         until("the daemons have exited", || {
             for id in stopping.extract_if(.., |id| self.daemons.has_left(*id)).collect::<Vec<_>>() {
-                self.spawn(id);
+                self.daemons.spawn(id);
             }
             stopping.is_empty()
         });
     }
 
     pub(super) fn pause(&mut self, id: u32) {
-        match self.proxies.get(id as usize - 1) {
-            Some(proxy) => proxy.signal(libc::SIGSTOP),
-            None => self.daemons.member_mut(id).pause().unwrap(),
-        }
+        self.daemons.member_mut(id).pause().unwrap();
     }
 
     pub(super) fn resume(&mut self, id: u32) {
-        match self.proxies.get(id as usize - 1) {
-            Some(proxy) => proxy.signal(libc::SIGCONT),
-            None => self.daemons.member_mut(id).resume().unwrap(),
-        }
+        self.daemons.member_mut(id).resume().unwrap();
     }
 }
 
 /// Builds the network, with a distribution's defaults on the members. Without a second NIC, the backend is on their LAN.
 fn network(recipe: Recipe) -> Network {
     let mut network = Network::build(recipe.members());
-    let forwards = if forwarder() == ForwarderKind::Xdp { "1" } else { "0" };
-    for member in &network.members {
-        member.sysctl(&[("net/ipv4/ip_forward", forwards), ("net/ipv4/conf/all/rp_filter", "2")]).unwrap();
-    }
-    // A redirect would tie a host on the members' LAN to one member.
-    let redirects =
-        ["net/ipv4/conf/all/send_redirects", "net/ipv4/conf/eth0/send_redirects"].map(|name| (name, "0"));
-    network.router.sysctl(&redirects).unwrap();
+    network.use_defaults_of_distributions();
     network.router.sysctl(&[("net/ipv4/fib_multipath_hash_policy", "1")]).unwrap();
     if recipe != Recipe::TwoNics {
-        network.plug_near_backend_into_front();
-        network.members.iter().for_each(|member| drop(ip(member, "link set eth1 down")));
+        network.use_one_lan();
     }
     if recipe == Recipe::Direct {
         network

@@ -5,12 +5,11 @@ use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::clients::{self, Idle};
+use phalanx_integration::network::{Family, attach_accepting_program};
 use phalanx_integration::{SOON, forwarder, ip, until, within};
 
-use super::faults::attach_accepting_program;
 use super::recipes::{Recipe, Site};
-use super::traffic::{self, Idle, is_served};
-use crate::nat::network::Family;
 
 const PERIOD: Duration = Duration::from_millis(300);
 
@@ -26,7 +25,7 @@ fn default_route_that_all_members_lack_withdraws_no_vip() {
     let assert_lan_is_served = |problems: &[&str]| {
         let until = Instant::now() + Duration::from_secs(4);
         while Instant::now() < until {
-            assert!(traffic::is_served_from(&site.network.near, site.recipe.vip()));
+            assert!(clients::is_served_from(&site.network.near, site.recipe.vip()));
             assert!([1, 2].iter().all(|id| site.daemons.ask(*id, "/healthz")["ready"] == true));
             assert_eq!(Vec::from_iter(site.problems()), problems);
             sleep(PERIOD);
@@ -34,7 +33,7 @@ fn default_route_that_all_members_lack_withdraws_no_vip() {
     };
     assert_lan_is_served(&[]);
     within(SOON, PERIOD, "a client behind the router is reported", || {
-        !is_served(&site) && site.problems().contains("clients_unreachable")
+        !site.is_served() && site.problems().contains("clients_unreachable")
     });
     assert_lan_is_served(&["clients_unreachable"]);
 }
@@ -57,8 +56,8 @@ fn member_yields_to_a_tc_program_that_returns_to_the_front() {
             let problems = site.daemons.ask(holder, "/v1/problems").to_string();
             problems.contains("the tcx program agent") && problems.contains("has taken over")
         });
-        within(SOON, PERIOD, "clients are served", || is_served(&site));
-        assert!((0..5).all(|_| is_served(&site)));
+        within(SOON, PERIOD, "clients are served", || site.is_served());
+        assert!((0..5).all(|_| site.is_served()));
         is_done.store(true, Ordering::Relaxed);
     });
     within(2 * SOON, PERIOD, "the member is ready again", || {
@@ -94,14 +93,14 @@ fn overlapping_restarts_break_connections_only_without_the_stored_successors() {
         if !has_successors {
             std::fs::remove_file(site.daemons.member(1).state_dir().join("successors")).unwrap();
         }
-        site.spawn(1);
+        site.daemons.spawn(1);
         if has_successors {
             // Longer than a member takes to start alone.
             sleep(Duration::from_secs(14));
-            assert!(!is_served(&site));
-            site.spawn(2);
+            assert!(!site.is_served());
+            site.daemons.spawn(2);
         }
-        until("clients are served", || is_served(&site));
+        until("clients are served", || site.is_served());
         let broken = connections.count_broken();
         assert_eq!(broken == 0, has_successors && forwarder().is_in_kernel(), "{broken} broke");
     }
@@ -115,7 +114,7 @@ fn member_whose_lan_address_comes_late_exits_and_restarts_with_it() {
     ip(site.host(2), &format!("address del {address}"));
     ip(site.host(2), "link set eth1 up");
     ip(site.host(2), &format!("route replace default via {}", Family::V4.address(2, 2)));
-    site.spawn(2);
+    site.daemons.spawn(2);
     until("it runs at its other address", || site.daemons.log(2).contains("address=10.0.2.12"));
 
     ip(site.host(2), &format!("address add {address}"));
@@ -126,27 +125,27 @@ fn member_whose_lan_address_comes_late_exits_and_restarts_with_it() {
         exit.is_some()
     });
     assert!(exit.as_ref().is_some_and(|exit| exit.contains("exit status 1")), "{exit:?}");
-    site.spawn(2);
+    site.daemons.spawn(2);
     site.until_settled();
 }
 
 #[test]
 fn programs_on_the_members_keep_a_vip_when_a_floating_ip_is_added_and_removed() {
     let site = Site::start(Recipe::Pair);
-    let _servers = [1, 2].map(|id| traffic::Server::start(site.host(id), id as u8, None));
+    let _servers = [1, 2].map(|id| clients::Server::start(site.host(id), id as u8, None));
     let (file, floating) = (site.daemons.directory.path().join("floating.toml"), Family::V4.address(1, 103));
-    let port = traffic::PORT;
+    let port = clients::PORT;
     let service = format!(
         "[[service]]\nname = \"front\"\naddress = \"{floating}\"\nport = {port}\nbackends = \"members\"\nhealth = {{ kind = \"tcp\" }}\n"
     );
     std::fs::write(&file, service).unwrap();
     site.daemons.run_ok(1, &["apply", file.to_str().unwrap()]);
     within(SOON, PERIOD, "the floating IP works", || {
-        traffic::is_served_from(&site.network.client, (floating, port).into())
+        clients::is_served_from(&site.network.client, (floating, port).into())
     });
     let assert_members_are_served = || {
         sleep(Duration::from_secs(1));
-        assert!([1, 2].iter().all(|id| traffic::is_served_from(site.host(*id), site.recipe.vip())));
+        assert!([1, 2].iter().all(|id| clients::is_served_from(site.host(*id), site.recipe.vip())));
     };
     assert_members_are_served();
     site.daemons.run_ok(1, &["service", "remove", "front", "--force"]);
@@ -158,7 +157,7 @@ fn member_that_rejects_one_client_by_a_route_does_not_yield() {
     let site = Site::start(Recipe::Pair);
     let is_rejected = || site.daemons.metric(2, "phalanx_drops_total", "no_route") > 0.0;
     ip(site.host(2), &format!("route add blackhole {}", Family::V4.client()));
-    within(SOON, PERIOD, "a reply is dropped", || !is_served(&site) && is_rejected());
+    within(SOON, PERIOD, "a reply is dropped", || !site.is_served() && is_rejected());
     sleep(Duration::from_secs(2));
     assert_eq!(site.problems(), [].into());
 }
@@ -192,7 +191,7 @@ fn doctor_names_a_missing_default_route_before_and_after_the_member_yields() {
     };
     assert_fails_with("no IPv4 default route");
     within(SOON, PERIOD, "the member yields", || {
-        is_served(&site) && site.problems().contains("clients_unreachable")
+        site.is_served() && site.problems().contains("clients_unreachable")
     });
     assert_fails_with("has taken over");
 }
@@ -209,11 +208,11 @@ fn member_with_another_gateway_yields_only_while_that_does_not_forward() {
     set_forwarding("1");
     ip(site.host(2), &format!("route replace default via {}", Family::V4.address(1, 2)));
     sleep(Duration::from_secs(7));
-    assert!(is_served(&site) && site.problems().is_empty(), "{:?}", site.problems());
+    assert!(site.is_served() && site.problems().is_empty(), "{:?}", site.problems());
 
     set_forwarding("0");
     within(SOON, PERIOD, "the member yields", || {
-        is_served(&site) && site.problems().contains("clients_unreachable")
+        site.is_served() && site.problems().contains("clients_unreachable")
     });
     assert!(site.daemons.ask(1, "/v1/problems").to_string().contains("default route leads to 10.0.1.2,"));
     set_forwarding("1");

@@ -141,7 +141,7 @@ fn published_port_leads_only_to_the_active_machines_container() {
     assert!(!has_table(&pair, 2), "a host without NAT gets no connection tracking");
 
     let containers = MEMBERS.map(|id| container_on(pair.host(id)));
-    let _servers = MEMBERS.map(|id| Server::start(&containers[id as usize - 1], move |_| id as u8));
+    let _servers = MEMBERS.map(|id| start_server(&containers[id as usize - 1], move |_| id as u8));
     let rules = format!(
         "fib daddr type local tcp dport {PUBLISHED} dnat ip to 172.17.0.2:{PORT}; \
          ip6 daddr {} tcp dport {PUBLISHED} dnat ip6 to [fd17::2]:{PORT};",

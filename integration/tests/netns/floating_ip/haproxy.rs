@@ -92,7 +92,7 @@ fn use_connection(vip: SocketAddr, lifetime: Duration, outcome: &Mutex<Outcome>,
 fn application(pair: &Pair) -> Server {
     let machine =
         |peer: SocketAddr| if peer.ip().to_canonical() == Family::V4.address(2, 11) { 1 } else { 2 };
-    Server::start(&pair.network.near, machine)
+    start_server(&pair.network.near, machine)
 }
 
 /// Starts HAProxy bound to the VIPs, which its host need not have.

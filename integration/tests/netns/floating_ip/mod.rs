@@ -11,19 +11,19 @@ mod servers;
 
 use std::collections::BTreeSet;
 use std::io::{self, Read as _, Write as _};
-use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv6Addr, SocketAddr, TcpStream};
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use phalanx_integration::network::{FAMILIES, Family, Network};
+use phalanx_integration::server::{Server, reply_with};
 use phalanx_integration::{Daemons, SiteDirectory, forwarder, ip, program, until};
 use phalanx_lab::member::HASH_SEED;
 use phalanx_lab::metrics;
 use phalanx_lab::netns::Netns;
-
-use crate::nat::network::{FAMILIES, Family, Network};
 
 const MEMBERS: [u32; 2] = [1, 2];
 const PORT: u16 = 80;
@@ -109,7 +109,7 @@ impl Pair {
     }
 
     fn server(&self, id: u32) -> Server {
-        Server::start(self.host(id), move |_| id as u8)
+        start_server(self.host(id), move |_| id as u8)
     }
 
     /// Waits until member `id` has all VIPs, according to each running member.
@@ -147,38 +147,11 @@ fn vips() -> [SocketAddr; 2] {
     FAMILIES.map(|family| SocketAddr::new(family.vip(), PORT))
 }
 
-/// A server on all addresses, which replies to each byte with one that names the machine. Dropping it closes the listener.
-struct Server {
-    stop: Arc<AtomicBool>,
-    thread: Option<JoinHandle<()>>,
-}
-
-impl Server {
-    fn start(host: &Netns, name: impl Fn(SocketAddr) -> u8 + Send + 'static) -> Self {
-        let listener: TcpListener = host.listen((Ipv6Addr::UNSPECIFIED, PORT).into(), 1024).unwrap();
-        let stop = Arc::<AtomicBool>::default();
-        let stopped = Arc::clone(&stop);
-        let thread = std::thread::spawn(move || {
-            while !stopped.load(Ordering::Relaxed) {
-                let Ok((mut stream, peer)) = listener.accept() else {
-                    std::thread::sleep(Duration::from_millis(5));
-                    continue;
-                };
-                let name = name(peer);
-                std::thread::spawn(move || {
-                    while stream.read_exact(&mut [0]).is_ok() && stream.write_all(&[name]).is_ok() {}
-                });
-            }
-        });
-        Self { stop, thread: Some(thread) }
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        let _ = self.thread.take().map(JoinHandle::join);
-    }
+/// Starts a server on all addresses, which replies to each byte with the `name` for the client's address.
+fn start_server(host: &Netns, name: impl Fn(SocketAddr) -> u8 + Send + Sync + 'static) -> Server {
+    Server::start(host, (Ipv6Addr::UNSPECIFIED, PORT).into(), move |stream| {
+        reply_with(stream, name(stream.peer_addr()?))
+    })
 }
 
 /// Connects from the calling thread's namespace.

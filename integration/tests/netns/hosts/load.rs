@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::ops::Range;
 use std::process::Command;
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use phalanx_integration::server::{Server, echo};
 use phalanx_integration::{SMALL_TABLE, program, site, start_members, stdout_of, until};
 use phalanx_lab::{Lab, LabOptions, metrics};
 use phalanx_testkit::conformance::frames::frame;
@@ -22,24 +23,11 @@ const FLOOD_PACKETS: u64 = 200_000;
 /// The smallest `max_flows` that the configuration accepts.
 const MIN_FLOWS: usize = 1024;
 
-/// Echoes every byte on every connection, on background threads.
-fn echo(listener: TcpListener) {
-    listener.set_nonblocking(false).expect("blocking");
-    thread::spawn(move || {
-        while let Ok((mut stream, _)) = listener.accept() {
-            thread::spawn(move || {
-                let mut byte = [0];
-                while stream.read_exact(&mut byte).is_ok() && stream.write_all(&byte).is_ok() {}
-            });
-        }
-    });
-}
-
 /// Starts members and echo servers, without the lab's own traffic.
 fn quiet_site(options: LabOptions) -> Lab {
     let mut lab = Lab::new(LabOptions { traffic: false, ..options }).expect("a lab");
     for (_, listener) in lab.world().listeners().expect("servers") {
-        echo(listener);
+        Server::on(listener, echo).detach();
     }
     start_members(&mut lab);
     lab

@@ -5,6 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener};
 use std::time::{Duration, Instant};
 
+use phalanx_integration::server::Server;
 use phalanx_integration::{open_directory, poll_until, site, start_members};
 use phalanx_lab::{Lab, LabOptions, metrics};
 use phalanx_netlink::Address;
@@ -18,17 +19,12 @@ const UPLOAD: usize = 200_000;
 
 /// Reads each connection to EOF, and replies with the server's number and the received data.
 fn serve(number: u8, listener: TcpListener) {
-    // A non-blocking listener would return immediately when no client is waiting.
-    listener.set_nonblocking(false).expect("blocking");
-    std::thread::spawn(move || {
-        while let Ok((mut stream, _)) = listener.accept() {
-            std::thread::spawn(move || {
-                let mut received = Vec::new();
-                let _ = stream.read_to_end(&mut received);
-                let _ = stream.write_all(&[&[number][..], &received].concat());
-            });
-        }
+    let server = Server::on(listener, move |mut stream| {
+        let mut received = vec![number];
+        stream.read_to_end(&mut received)?;
+        stream.write_all(&received)
     });
+    server.detach();
 }
 
 /// Starts members that each have the VIP and a server, plus one separate backend, on one segment.

@@ -10,6 +10,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use phalanx_integration::network::{cable, host};
 use phalanx_integration::{
     Daemons, KillOnDrop, SMALL_TABLE, SiteDirectory, forwarder, ip, nft, program, within,
 };
@@ -38,16 +39,10 @@ pub(crate) struct Router(pub(crate) Netns);
 
 impl Router {
     pub(crate) fn new() -> Self {
-        let netns = Netns::new("router").expect("a namespace");
+        let netns = host("router", true);
         netns
-            .enter(|| {
-                for (setting, value) in
-                    [("ip_forward", "1"), ("conf/all/rp_filter", "0"), ("conf/default/rp_filter", "0")]
-                {
-                    std::fs::write(format!("/proc/sys/net/ipv4/{setting}"), value).expect("sysctl");
-                }
-            })
-            .expect("the router");
+            .sysctl(&[("net/ipv4/conf/all/rp_filter", "0"), ("net/ipv4/conf/default/rp_filter", "0")])
+            .expect("sysctl");
         Self(netns)
     }
 
@@ -61,18 +56,12 @@ impl Router {
             );
             ip(&self.0, &format!("address add 10.{site}.{lan}.1/24 dev {bridge}"));
         }
-        let netns = Netns::new(&format!("host-{site}-{lan}-{number}")).expect("a namespace");
+        let netns = host(&format!("host-{site}-{lan}-{number}"), false);
         let process = KillOnDrop(netns.spawn(Command::new("cat").stdin(Stdio::piped())).expect("cat"));
-        let pid = process.0.id();
-        ip(
-            &self.0,
-            &format!(
-                "link add to{site}-{lan}-{number} up master {bridge} type veth peer name eth0 netns {pid}"
-            ),
-        );
+        let port = format!("to{site}-{lan}-{number}");
+        cable((&self.0, &port), (&netns, "eth0"), 1500);
+        ip(&self.0, &format!("link set {port} master {bridge}"));
         ip(&netns, &format!("address add 10.{site}.{lan}.{number}/24 dev eth0"));
-        ip(&netns, "link set eth0 up");
-        ip(&netns, "link set lo up");
         ip(&netns, &format!("route add default via 10.{site}.{lan}.1"));
         Host { netns: Arc::new(netns), process }
     }

@@ -1,39 +1,20 @@
 //! A TCP echo server that first reports the addresses that it sees, and its client.
 
-use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
 
+use phalanx_integration::server::{Server, echo};
 use phalanx_integration::{SOON, until};
 use phalanx_lab::netns::Netns;
 
-/// Serves until it is dropped.
-pub(super) struct Server {
-    _alive: Arc<()>,
-}
-
-impl Server {
-    pub(super) fn start(netns: &Netns, address: SocketAddr) -> Self {
-        let (listener, alive) = (netns.listen(address, 128).unwrap(), Arc::new(()));
-        let owner = Arc::downgrade(&alive);
-        thread::spawn(move || {
-            while owner.strong_count() > 0 {
-                match listener.accept() {
-                    Ok((stream, client)) => drop(thread::spawn(move || echo(&stream, address, client))),
-                    Err(_) => thread::sleep(Duration::from_millis(10)),
-                }
-            }
-        });
-        Self { _alive: alive }
-    }
-}
-
-fn echo(mut stream: &TcpStream, own: SocketAddr, client: SocketAddr) -> io::Result<u64> {
-    stream.set_read_timeout(Some(4 * SOON))?;
-    stream.write_all(format!("{own} {client}\n").as_bytes())?;
-    io::copy(&mut { stream }, &mut stream)
+/// Starts the server on an address of `netns`.
+pub(super) fn start_server(netns: &Netns, address: SocketAddr) -> Server {
+    Server::start(netns, address, move |mut stream| {
+        stream.set_read_timeout(Some(4 * SOON))?;
+        stream.write_all(format!("{address} {}\n", stream.peer_addr()?).as_bytes())?;
+        echo(stream)
+    })
 }
 
 /// A client's connection to a [`Server`].

@@ -7,10 +7,11 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
+use phalanx_integration::ip;
+use phalanx_integration::network::{FAMILIES, Family};
 use phalanx_integration::{program, stdout_of, until};
 
 use super::echo::Connection;
-use super::network::{FAMILIES, Family, ip};
 use super::{MEMBERS, NatSite, other, web, web_backends, web_services};
 
 /// The connections to each backend of each family. Both members own some.

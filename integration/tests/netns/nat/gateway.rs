@@ -1,9 +1,10 @@
 //! The gateway leaves a member that cannot reach the clients. The members talk on the backends' LAN, so gossip goes on.
 
+use phalanx_integration::ip;
+use phalanx_integration::network::FAMILIES;
 use phalanx_integration::until;
 
 use super::echo::Connection;
-use super::network::{FAMILIES, ip};
 use super::{NatSite, other, web, web_backends, web_services};
 
 #[test]

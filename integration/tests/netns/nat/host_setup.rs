@@ -3,10 +3,11 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use phalanx_integration::ip;
+use phalanx_integration::network::{FAMILIES, Family};
 use phalanx_integration::until;
 
 use super::echo::Connection;
-use super::network::{FAMILIES, Family, ip};
 use super::{MEMBERS, NatSite, service, web, web_services};
 
 const ON: &str = "answer_arp = true\nroute_table = 100";

@@ -3,11 +3,12 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use phalanx_integration::ip;
+use phalanx_integration::network::{FAMILIES, Family};
 use phalanx_integration::{SOON, nft, until};
 use phalanx_lab::netns::Netns;
 
-use super::echo::{Connection, Server, pattern};
-use super::network::{FAMILIES, Family, ip};
+use super::echo::{Connection, pattern, start_server};
 use super::translation::{receive, udp_socket};
 use super::{MEMBERS, NatSite, other, service, web, web_backends, web_services};
 
@@ -108,7 +109,7 @@ fn backends_go_out_with_the_vip() {
         );
         assert_eq!(outside_address(&site, family), vip);
         let address = SocketAddr::new(family.client(), 8080);
-        let _server = Server::start(&site.network.client, address);
+        let _server = start_server(&site.network.client, address);
         let connection = Connection::open_translated(&site.network.near, address, vip);
         connection.assert_echoes(BULK, "a backend's own connection");
         Connection::open(&site.network.client, web(family)).assert_echoes(BULK, "the service");
@@ -162,7 +163,7 @@ fn programs_keep_the_other_ports_of_a_vip() {
 
         host.sysctl(&[("net/ipv4/conf/all/arp_ignore", "1")]).unwrap();
         ip(host, &format!("address add {} dev lo", family.vip()));
-        let _server = Server::start(host, program);
+        let _server = start_server(host, program);
         Connection::open(client, program).assert_echoes(BULK, "a program on the member");
         // The kernel would reset this connection if it saw its packets too.
         Connection::open(client, web(family)).assert_echoes(BULK, "the service");

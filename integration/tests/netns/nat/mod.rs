@@ -6,7 +6,6 @@ mod failover;
 mod gateway;
 mod host_setup;
 mod host_traffic;
-pub(crate) mod network;
 mod pgbench;
 mod server_replies;
 mod shared_hosts;
@@ -18,12 +17,13 @@ mod visibility;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::{Deref, DerefMut};
 
+use phalanx_integration::network::{FAMILIES, Family, Network};
+use phalanx_integration::server::Server;
 use phalanx_integration::{Daemons, SiteDirectory, forwarder, program, until};
 use phalanx_lab::member::HASH_SEED;
 use phalanx_lab::metrics;
 
-use self::echo::Server;
-use self::network::{FAMILIES, Family, Network};
+use self::echo::start_server;
 
 /// Two members and the servers of [`web_backends`].
 struct NatSite {
@@ -64,7 +64,7 @@ impl NatSite {
                 SiteDirectory::temporary().with_pins(),
             ),
             cluster_subnet: 1,
-            _servers: backends.map(|(netns, address)| Server::start(netns, address)).collect(),
+            _servers: backends.map(|(netns, address)| start_server(netns, address)).collect(),
             network,
         }
     }

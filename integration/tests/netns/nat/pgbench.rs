@@ -5,11 +5,12 @@ use std::net::IpAddr;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use phalanx_integration::ip;
+use phalanx_integration::network::Family;
 use phalanx_integration::postgresql::{Server, create_pgbench_tables, pgbench};
 use phalanx_integration::{KillOnDrop, open_directory, text, until};
 use tempfile::TempDir;
 
-use super::network::{Family, ip};
 use super::{MEMBERS, NatSite};
 use crate::floating_ip::haproxy::keepalived_on;
 

@@ -9,12 +9,12 @@ use phalanx_flow::encap::BareSegment;
 use phalanx_flow::key::TCP;
 use phalanx_flow::packet::tcp_flags;
 use phalanx_forwarder::rewrite::bare_packet;
+use phalanx_integration::network::{FAMILIES, Family};
 use phalanx_integration::{SOON, until};
 use phalanx_lab::metrics;
 use phalanx_netlink::RoutedSender;
 
 use super::echo::Connection;
-use super::network::{FAMILIES, Family};
 use super::source_nat::{ANSWER_ARP, prefix};
 use super::{MEMBERS, NatSite};
 

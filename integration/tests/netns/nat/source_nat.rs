@@ -8,13 +8,14 @@ use phalanx_flow::encap::BareSegment;
 use phalanx_flow::key::TCP;
 use phalanx_flow::packet::tcp_flags;
 use phalanx_forwarder::rewrite::bare_packet;
+use phalanx_integration::ip;
+use phalanx_integration::network::{FAMILIES, Family};
 use phalanx_integration::{text, until};
 use phalanx_lab::netns::Netns;
 use phalanx_netlink::RoutedSender;
 use serde_json::Value;
 
 use super::echo::Connection;
-use super::network::{FAMILIES, Family, ip};
 use super::{MEMBERS, NatSite, other, web, web_backends, web_services};
 
 pub(super) const ANSWER_ARP: &str = "answer_arp = true";

@@ -5,12 +5,13 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use phalanx_integration::ip;
+use phalanx_integration::network::{FAMILIES, Family};
 use phalanx_integration::{SOON, nft, until};
 use phalanx_netlink::switch_offloads_off;
 use socket2::SockRef;
 
-use super::echo::{Connection, Server};
-use super::network::{FAMILIES, Family, ip};
+use super::echo::{Connection, start_server};
 use super::source_nat::{ANSWER_ARP, prefix};
 use super::{MEMBERS, NatSite, web, web_backends};
 
@@ -121,7 +122,7 @@ fn no_client_is_refused_while_the_only_server_restarts() {
         let server = thread::scope(|scope| {
             let waiting = scope.spawn(|| Connection::connect(client, web(family)).0);
             thread::sleep(Duration::from_millis(500));
-            let server = Server::start(&site.network.near, only(family)[0]);
+            let server = start_server(&site.network.near, only(family)[0]);
             waiting.join().unwrap().assert_echoes(100, "the server has restarted");
             server
         });

@@ -5,11 +5,12 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::ip;
+use phalanx_integration::network::{FAMILIES, Family, Network};
 use phalanx_integration::{forwarder, received_packets, until};
 use phalanx_lab::netns::Netns;
 
-use super::echo::{Connection, Server, pattern};
-use super::network::{FAMILIES, Family, Network, ip};
+use super::echo::{Connection, pattern, start_server};
 use super::{NatSite, service, web, web_backends, web_services};
 
 /// Enough for hundreds of full segments.
@@ -70,7 +71,7 @@ fn keeps_replies_merged(network: &Network, family: Family) {
 /// The server sees the backend's own address, so the member has not translated these packets.
 fn routes_other_traffic(network: &Network, family: Family) {
     let address = SocketAddr::new(family.client(), 8080);
-    let _server = Server::start(&network.client, address);
+    let _server = start_server(&network.client, address);
     Connection::open(&network.near, address).assert_echoes(BULK, "a backend's own connection");
 }
 

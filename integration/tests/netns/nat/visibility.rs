@@ -5,10 +5,10 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::thread::sleep;
 use std::time::Duration;
 
+use phalanx_integration::network::Family;
 use phalanx_integration::{nft, until};
 use socket2::SockRef;
 
-use super::network::Family;
 use super::source_nat::{ANSWER_ARP, open_to, source_nat_alone};
 use super::source_nat_servers::{PORT, open, services};
 use super::{MEMBERS, NatSite, web, web_backends};

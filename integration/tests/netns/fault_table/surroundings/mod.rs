@@ -11,12 +11,12 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use phalanx_integration::clients::{Idle, Traffic};
 use phalanx_integration::stdout_of;
 
 use self::settings::Surrounding;
 use super::faults::Fault;
 use super::recipes::{Recipe, Site};
-use super::traffic::{Idle, Traffic};
 use super::{LEAST_FAULT, LONGEST_RECOVERY, Target, WARM_UP};
 
 /// By this time after their start, the members have seen the router answer their pings.

@@ -1,11 +1,11 @@
 //! The firewalls and routers that are healthy, but differ from the plain network.
 
+use phalanx_integration::clients::PORT;
+use phalanx_integration::network::{Family, Network};
 use phalanx_integration::{ip, nft};
 use phalanx_lab::netns::Netns;
 
 use super::super::recipes::Site;
-use super::super::traffic::PORT;
-use crate::nat::network::{Family, Network};
 
 const V4: Family = Family::V4;
 const IS_SYN: &str = "tcp flags & (syn|ack|fin|rst) == syn";

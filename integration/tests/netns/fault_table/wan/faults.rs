@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
+use phalanx_integration::wan::network::{CUT, SOUND};
+use phalanx_integration::wan::{Recipe, Sites};
 use phalanx_lab::wan::Quality;
-
-use super::network::{CUT, SOUND};
-use super::recipes::{Recipe, Sites};
 
 /// The site that loses members. It has two in each recipe.
 const SECOND: usize = 1;

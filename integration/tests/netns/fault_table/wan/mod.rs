@@ -5,24 +5,21 @@
 //! With `"entry"`, no connection may break, and the other findings are the negative control. In both modes the cluster must
 //! recover, and its problems must end.
 
-mod costs;
 mod faults;
-mod network;
-mod recipes;
 
 use std::collections::BTreeSet;
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
+use phalanx_integration::clients::Traffic;
 use phalanx_integration::http::problem_codes;
+use phalanx_integration::wan::network::{self, CUT};
+use phalanx_integration::wan::{PERIOD, Recipe, Sites};
 use phalanx_integration::within;
 use phalanx_lab::OwnerSite;
 use phalanx_lab::netns::Netns;
 
 use self::faults::{FAULTS, Fault};
-use self::network::CUT;
-use self::recipes::{PERIOD, Recipe, Sites};
-use super::traffic::Traffic;
 use super::{LONGEST_FAULT, LONGEST_RECOVERY, WARM_UP, is_selected};
 
 /// The length of a fault, in which the sites confirm each other's loss.

@@ -9,6 +9,9 @@ use std::time::Duration;
 
 use phalanx_flow::encap::hand_off_overhead;
 use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::ip;
+use phalanx_integration::network::{FAMILIES, Family, Network};
+use phalanx_integration::server::Server;
 use phalanx_integration::{
     Daemons, SOON, SiteDirectory, forwarder, nft, output, program, stdout_of, text, until,
 };
@@ -17,8 +20,7 @@ use phalanx_lab::metrics;
 use phalanx_lab::netns::Netns;
 use serde_json::Value;
 
-use super::echo::{Connection, Server};
-use super::network::{FAMILIES, Family, Network, ip};
+use super::echo::{Connection, start_server};
 use super::{NatSite, web_backends, web_services};
 
 const PAGE: &str = include_str!("../../../../../docs/set-up/shared-machines.md");
@@ -63,7 +65,7 @@ impl Machines {
     /// Starts an echo server on each machine, in both families.
     fn serve(&self) -> Vec<Server> {
         let sockets = self.daemons.ids().flat_map(|id| FAMILIES.map(|family| (id, server(family, id))));
-        sockets.map(|(id, socket)| Server::start(self.host(id), socket)).collect()
+        sockets.map(|(id, socket)| start_server(self.host(id), socket)).collect()
     }
 
     fn start(&mut self, services: &str) {
@@ -197,7 +199,7 @@ fn clients_everywhere_pass_strict_firewalls() {
     let mut site = Machines::new(2);
     let apart = site.network.add_host(APART);
     let _servers = site.serve();
-    let _apart = FAMILIES.map(|family| Server::start(&apart, (family.address(1, APART), SERVER_PORT).into()));
+    let _apart = FAMILIES.map(|family| start_server(&apart, (family.address(1, APART), SERVER_PORT).into()));
     site.daemons.ids().for_each(|id| drop(nft(site.host(id), FIREWALL)));
     site.start(&services(&[11, 12, APART], ""));
     site.until_reflected(&[1, 2]);
@@ -340,7 +342,7 @@ fn other_methods_share_the_machines_but_not_the_vip() {
     let mut site = Machines::new(2);
     let _servers = site.serve();
     let any = SocketAddr::from(([0, 0, 0, 0], 80));
-    let _web = [1, 2].map(|id| Server::start(site.host(id), any));
+    let _web = [1, 2].map(|id| start_server(site.host(id), any));
     site.daemons.ids().for_each(|id| drop(nft(site.host(id), FIREWALL)));
     let checked = "health = { kind = \"tcp\" }";
     site.start(
@@ -384,7 +386,7 @@ fn doctor_tests_the_own_server_through_its_firewall() {
 fn doctor_tries_the_services_own_port() {
     let mut site = Machines::new(2);
     let listen = |site: &Machines, address: IpAddr, port| {
-        [1, 2].map(|id| Server::start(site.host(id), (address, port).into()))
+        [1, 2].map(|id| start_server(site.host(id), (address, port).into()))
     };
     let any = IpAddr::from([0_u16; 8]);
     let _status = listen(&site, any, 8008);

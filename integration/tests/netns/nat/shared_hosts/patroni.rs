@@ -7,13 +7,13 @@ use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
 use std::time::Duration;
 
+use phalanx_integration::network::Family;
 use phalanx_integration::postgresql::{as_postgres, programs};
 use phalanx_integration::{
     KillOnDrop, SOON, forwarder, open_directory, output, program, stdout_of, text, within,
 };
 
 use super::{Machines, PAGE, block};
-use crate::nat::network::Family;
 
 const POLL: Duration = Duration::from_millis(500);
 /// Patroni promotes a replica after its `ttl` of 30 s.

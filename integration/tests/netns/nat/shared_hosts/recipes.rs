@@ -7,11 +7,12 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
+use phalanx_integration::ip;
+use phalanx_integration::network::{Family, cable, host, prepare_for_xdp};
 use phalanx_integration::{KillOnDrop, nft, output, stdout_of, text, until};
 use phalanx_lab::netns::Netns;
 
-use super::super::echo::{Connection, Server};
-use super::super::network::{Family, cable, host, ip, prepare_for_xdp};
+use super::super::echo::{Connection, start_server};
 use super::{BULK, EACH, Machines, PAGE, SERVER_PORT, assert_alive, block, services, vip};
 
 const CONTROL_PLANE_PAGE: &str = include_str!("../../../../../docs/set-up/control-plane.md");
@@ -151,7 +152,7 @@ fn servers_behind_dnat_are_served_and_outlive_their_daemon() {
         ip(&container, &format!("address add {}/16 dev eth0", inside(id).ip()));
         ip(&container, "route add default via 172.17.0.1");
         nft(machine, &block(PAGE, "dnat to").replace(".11", &format!(".1{id}")));
-        (Server::start(&container, inside(id)), program, container)
+        (start_server(&container, inside(id)), program, container)
     });
     let both = services(&[11, 12], "health = { kind = \"tcp\" }");
     machines.start(&both[..both.rfind("[[service]]").expect("the service for IPv6")]);

@@ -1,4 +1,4 @@
-//! Measures what each `owner_site` costs a client whose VIP and backend are at its own site, for docs/performance.md.
+//! `cargo xtask bench wan`: what each `owner_site` costs a client whose VIP and backend are at its own site. Needs root.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
@@ -6,12 +6,11 @@ use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use phalanx_integration::SOON;
+use phalanx_integration::clients::{DOWNLOAD, DOWNLOAD_BYTES, connect};
+use phalanx_integration::wan::network::{CUT, SOUND};
+use phalanx_integration::wan::{Recipe, Sites};
 use phalanx_lab::OwnerSite;
 use phalanx_lab::wan::Quality;
-
-use super::super::traffic::{DOWNLOAD, DOWNLOAD_BYTES, connect};
-use super::network::{CUT, SOUND};
-use super::recipes::{Recipe, Sites};
 
 /// The time in which the members' first checks and handovers end.
 const SETTLE: Duration = Duration::from_secs(15);
@@ -21,23 +20,11 @@ const PATIENCE: Duration = Duration::from_millis(2500);
 
 const SILENCE: Duration = Duration::from_secs(3);
 
-#[test]
-fn any() {
-    assert!(measure(OwnerSite::Any) > 0);
+fn main() {
+    [OwnerSite::Any, OwnerSite::Entry, OwnerSite::Local].into_iter().for_each(measure);
 }
 
-#[test]
-fn entry() {
-    assert!(measure(OwnerSite::Entry) > 0);
-}
-
-#[test]
-fn local() {
-    assert_eq!(measure(OwnerSite::Local), 0);
-}
-
-/// Prints the results, and returns the number of the clients' packets that have entered the WAN.
-fn measure(owner_site: OwnerSite) -> u64 {
+fn measure(owner_site: OwnerSite) {
     let print = |row: &str, result: String| println!("| {owner_site:?} | {row} | {result} |");
     let start = |recipe| {
         let sites = Sites::start(recipe);
@@ -50,17 +37,14 @@ fn measure(owner_site: OwnerSite) -> u64 {
     print("WAN bytes for each downloaded byte", download(&sites));
     print("request after silence", request_after_silence(&sites));
     print("query with loss", query_with_loss(&sites));
-    let mut crossed = sites.network.wan.crossed();
     drop(sites);
 
     let mut sites = start(Recipe { method: "l2", ..recipe });
     print("crash with l2", crash(&mut sites));
-    crossed += sites.network.wan.crossed();
     drop(sites);
 
     let sites = start(Recipe { sizes: &[1, 2], method: "gue", ..recipe });
     print("cut at a single member", cut(&sites));
-    crossed + sites.network.wan.crossed()
 }
 
 fn handshake(sites: &Sites) -> String {

@@ -1,4 +1,5 @@
-//! The network of the NAT and floating IP tests. Every interface has an IPv4 and an IPv6 address.
+//! Hosts and cables, and the network of the tests with NAT, a floating IP or the manual's recipes. Each of its interfaces has
+//! an IPv4 and an IPv6 address.
 //!
 //! ```text
 //!            subnet 0          subnet 1     eth0         eth1    subnet 2
@@ -12,10 +13,12 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::forwarder;
-pub(crate) use phalanx_integration::ip;
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::{Address, Veth, prepare_xdp_peer, switch_offloads_off};
+use phalanx_netlink::{
+    Address, BpfInstruction, LoadedProgram, Tcx, TcxLink, Veth, prepare_xdp_peer, switch_offloads_off,
+};
+
+use crate::{forwarder, ip};
 
 /// The MTU between the members leaves room for hand-offs.
 const FRONT_MTU: u32 = 1600;
@@ -23,15 +26,19 @@ const MTU: u32 = 1500;
 
 /// The addresses of one family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Family {
+pub enum Family {
+    /// `10.0.SUBNET.HOST`
     V4,
+    /// `fd00:SUBNET::HOST`
     V6,
 }
 
-pub(crate) const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
+/// Both families.
+pub const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 
 impl Family {
-    pub(crate) fn address(self, subnet: u8, host: u8) -> IpAddr {
+    /// The address of a host in a subnet.
+    pub fn address(self, subnet: u8, host: u8) -> IpAddr {
         match self {
             Self::V4 => [10, 0, subnet, host].into(),
             Self::V6 => Ipv6Addr::new(0xfd00, subnet.into(), 0, 0, 0, 0, 0, host.into()).into(),
@@ -42,54 +49,71 @@ impl Family {
         if matches!(self, Self::V4) { 24 } else { 64 }
     }
 
-    pub(crate) fn subnet(self, subnet: u8) -> String {
+    /// A subnet's prefix.
+    pub fn subnet(self, subnet: u8) -> String {
         format!("{}/{}", self.address(subnet, 0), self.prefix())
     }
 
-    pub(crate) fn client(self) -> IpAddr {
+    /// The client's address.
+    pub fn client(self) -> IpAddr {
         self.address(0, 2)
     }
 
-    pub(crate) fn router(self) -> IpAddr {
+    /// The router's address on the members' LAN.
+    pub fn router(self) -> IpAddr {
         self.address(1, 1)
     }
 
-    pub(crate) fn member(self, id: u32) -> IpAddr {
+    /// A member's address on `eth0`.
+    pub fn member(self, id: u32) -> IpAddr {
         self.address(1, 10 + id as u8)
     }
 
     /// The VIP is in the members' subnet, so that they can advertise it by ARP and NDP too.
-    pub(crate) fn vip(self) -> IpAddr {
+    pub fn vip(self) -> IpAddr {
         self.address(1, 100)
     }
 
-    pub(crate) fn gateway(self) -> IpAddr {
+    /// The backends' default gateway, which a member advertises.
+    pub fn gateway(self) -> IpAddr {
         self.address(2, 1)
     }
 
-    pub(crate) fn near(self) -> IpAddr {
+    /// The near backend's address.
+    pub fn near(self) -> IpAddr {
         self.address(2, 21)
     }
 
-    pub(crate) fn far(self) -> IpAddr {
+    /// The far backend's address.
+    pub fn far(self) -> IpAddr {
         self.address(3, 21)
     }
 }
 
-pub(crate) struct Network {
-    pub(crate) client: Netns,
-    pub(crate) router: Netns,
-    pub(crate) members: Vec<Arc<Netns>>,
-    pub(crate) near: Netns,
-    pub(crate) inner_router: Netns,
-    pub(crate) far: Netns,
-    pub(crate) switch: Netns,
+/// The hosts of the module's diagram.
+#[derive(Debug)]
+pub struct Network {
+    /// The client, behind the router.
+    pub client: Netns,
+    /// The members' default gateway.
+    pub router: Netns,
+    /// The members, in the order of their IDs.
+    pub members: Vec<Arc<Netns>>,
+    /// The backend on the members' second subnet.
+    pub near: Netns,
+    /// The router to the far backend.
+    pub inner_router: Netns,
+    /// The backend behind the inner router.
+    pub far: Netns,
+    /// Has a bridge `subnetN` with ports `portN-HOST` for the subnets 1 and 2.
+    pub switch: Netns,
     /// A veth receives from XDP only while it has a program itself.
     pass_programs: Vec<OwnedFd>,
 }
 
 impl Network {
-    pub(crate) fn build(members: u32) -> Self {
+    /// Builds the network with this many members.
+    pub fn build(members: u32) -> Self {
         let [client, near, far, switch] = ["client", "near", "far", "switch"].map(|name| host(name, false));
         let [router, inner_router] = ["router", "inner"].map(|name| host(name, true));
         let members: Vec<_> = (1..=members).map(|id| Arc::new(host(&format!("member{id}"), true))).collect();
@@ -131,7 +155,7 @@ impl Network {
     }
 
     /// Moves the near backend to the members' first subnet, where it is host 21 too.
-    pub(crate) fn plug_near_backend_into_front(&mut self) {
+    pub fn plug_near_backend_into_front(&mut self) {
         ip(&self.near, "link set eth0 down");
         self.pass_programs.extend(plug(&self.switch, (&self.near, "eth1"), 1, 21));
         for family in FAMILIES {
@@ -139,34 +163,55 @@ impl Network {
         }
     }
 
+    /// Moves the near backend to the members' first subnet, and sets their second NIC down.
+    pub fn use_one_lan(&mut self) {
+        self.plug_near_backend_into_front();
+        self.members.iter().for_each(|member| drop(ip(member, "link set eth1 down")));
+    }
+
+    /// Gives the members a loose reverse path filter, and no IP forwarding unless XDP needs it.
+    pub fn use_defaults_of_distributions(&self) {
+        let forwards = if forwarder() == ForwarderKind::Xdp { "1" } else { "0" };
+        for member in &self.members {
+            member
+                .sysctl(&[("net/ipv4/ip_forward", forwards), ("net/ipv4/conf/all/rp_filter", "2")])
+                .unwrap();
+        }
+        // A redirect would tie a host on the members' LAN to one member.
+        let redirects =
+            ["net/ipv4/conf/all/send_redirects", "net/ipv4/conf/eth0/send_redirects"].map(|name| (name, "0"));
+        self.router.sysctl(&redirects).unwrap();
+    }
+
     /// Adds a host that forwards nothing to the members' first subnet.
-    pub(crate) fn add_host(&mut self, number: u8) -> Netns {
+    pub fn add_host(&mut self, number: u8) -> Netns {
         let netns = host("bystander", false);
         self.pass_programs.extend(plug(&self.switch, (&netns, "eth0"), 1, number));
         netns
     }
 
     /// Makes the router send the packets for the VIP, and for the backends' own addresses, to one member.
-    pub(crate) fn route_vip(&self, family: Family, member: u32) {
+    pub fn route_vip(&self, family: Family, member: u32) {
         for to in [family.vip().to_string(), family.subnet(2), family.subnet(3)] {
             ip(&self.router, &format!("route replace {to} via {}", family.member(member)));
         }
     }
 
     /// Calls [`Self::route_vip`] for both families.
-    pub(crate) fn route_vips(&self, member: u32) {
+    pub fn route_vips(&self, member: u32) {
         FAMILIES.into_iter().for_each(|family| self.route_vip(family, member));
     }
 
     /// Returns the member to which the near backend sends its replies.
-    pub(crate) fn gateway_member(&self, family: Family) -> Option<u32> {
+    pub fn gateway_member(&self, family: Family) -> Option<u32> {
         let entry = ip(&self.near, &format!("neighbour show {}", family.gateway()));
         let mac = |member: &Netns| member.netlink().unwrap().link("eth1").unwrap().mac.unwrap().to_string();
         self.members.iter().zip(1..).find(|(member, _)| entry.contains(&mac(member))).map(|(_, id)| id)
     }
 }
 
-pub(crate) fn host(name: &str, forwards: bool) -> Netns {
+/// Creates a host without interfaces.
+pub fn host(name: &str, forwards: bool) -> Netns {
     let netns = Netns::new(name).expect("a namespace: these tests need root");
     let forwards = if forwards { "1" } else { "0" };
     let settings = [
@@ -191,7 +236,7 @@ fn plug(switch: &Netns, (netns, interface): (&Netns, &str), subnet: u8, number: 
 }
 
 /// Returns the program that a switch port needs, if the forwarder is XDP.
-pub(crate) fn prepare_for_xdp(
+pub fn prepare_for_xdp(
     (switch, port): (&Netns, &str),
     (netns, interface): (&Netns, &str),
 ) -> Option<OwnedFd> {
@@ -203,13 +248,23 @@ pub(crate) fn prepare_for_xdp(
     })
 }
 
-pub(crate) fn cable(one: (&Netns, &str), other: (&Netns, &str), mtu: u32) {
+/// Joins two hosts by a veth pair with these names, and sets it up.
+pub fn cable(one: (&Netns, &str), other: (&Netns, &str), mtu: u32) {
     let peer_netns = Some(other.0.as_fd());
     let veth = Veth { name: one.1, peer: other.1, peer_netns, mtu: Some(mtu), mac: None, peer_mac: None };
     one.0.netlink().unwrap().create_veth(&veth).unwrap();
     for (netns, interface) in [one, other] {
         ip(netns, &format!("link set {interface} up"));
     }
+}
+
+/// Attaches a tc program that accepts every packet, in front of all others on `eth0`.
+pub fn attach_accepting_program(host: &Netns) -> TcxLink {
+    // `ret #0`, which is `TC_ACT_OK`.
+    let program =
+        LoadedProgram::load("agent", &[BpfInstruction { code: 6, jt: 0, jf: 0, k: 0 }], None).unwrap();
+    let index = host.netlink().unwrap().link("eth0").unwrap().index;
+    host.enter(Tcx::open).unwrap().unwrap().link_first(index, &program).expect("tcx, of Linux 6.6")
 }
 
 fn add_addresses(netns: &Netns, interface: &str, subnet: u8, host: u8) {

@@ -1,51 +1,56 @@
 //! The manual's recipes for several sites. Each service has a backend at every site, unless its method is `l2`.
 
+pub mod network;
+
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use phalanx_integration::bgp_router::{BgpRouter, Neighbour};
-use phalanx_integration::{
-    Daemons, KillOnDrop, SMALL_TABLE, SOON, SiteDirectory, forwarder, ip, program, within,
-};
 use phalanx_lab::member::HASH_SEED;
 use phalanx_lab::{OwnerSite, metrics};
 
-use super::super::traffic::{self, PORT, Server};
-use super::network::{BACKEND, FIRST_SOURCE, LAN, MemberHost, Network, ROUTED, ROUTER, address, name};
+use self::network::{BACKEND, FIRST_SOURCE, LAN, MemberHost, Network, ROUTED, ROUTER, address, name};
+use crate::bgp_router::{BgpRouter, Neighbour};
+use crate::clients::{self, PORT, Server};
+use crate::{Daemons, KillOnDrop, SMALL_TABLE, SOON, SiteDirectory, forwarder, ip, program, within};
 
-pub(super) const PERIOD: Duration = Duration::from_millis(500);
+/// The interval of polls, which cross the WAN.
+pub const PERIOD: Duration = Duration::from_millis(500);
 
+/// The shape and the settings of a cluster.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Recipe {
-    pub(super) owner_site: OwnerSite,
+pub struct Recipe {
+    /// The value of `cluster.owner_site`.
+    pub owner_site: OwnerSite,
     /// The number of members at each site.
-    pub(super) sizes: &'static [u8],
+    pub sizes: &'static [u8],
     /// All sites advertise one VIP by BGP. Otherwise each has its own, by ARP.
-    pub(super) is_anycast: bool,
+    pub is_anycast: bool,
     /// The method of the TCP service. The UDP service has `gue`.
-    pub(super) method: &'static str,
+    pub method: &'static str,
 }
 
 impl Recipe {
     /// Two sites with ARP. They use `snat`, which `"entry"` does not have.
-    pub(super) fn two_sites(owner_site: OwnerSite) -> Self {
+    pub fn two_sites(owner_site: OwnerSite) -> Self {
         let method = if owner_site == OwnerSite::Entry { "gue" } else { "snat" };
         Self { owner_site, sizes: &[2, 2], is_anycast: false, method }
     }
 
     /// Three sites with BGP, one of a single member.
-    pub(super) fn three_sites(owner_site: OwnerSite) -> Self {
+    pub fn three_sites(owner_site: OwnerSite) -> Self {
         Self { sizes: &[2, 2, 1], is_anycast: true, ..Self::two_sites(owner_site) }
     }
 
-    pub(super) const fn sites(self) -> Range<usize> {
+    /// The indexes of the sites.
+    pub const fn sites(self) -> Range<usize> {
         0..self.sizes.len()
     }
 
-    pub(super) fn vip(self, site: usize) -> SocketAddr {
+    /// The address to which a site's clients connect.
+    pub fn vip(self, site: usize) -> SocketAddr {
         (if self.is_anycast { [192, 0, 2, 1].into() } else { address(site, LAN, 100) }, PORT).into()
     }
 
@@ -94,16 +99,21 @@ impl Recipe {
 }
 
 /// A recipe's running members, routers and servers.
-pub(super) struct Sites {
-    pub(super) recipe: Recipe,
-    pub(super) daemons: Daemons,
+#[derive(Debug)]
+pub struct Sites {
+    /// What runs.
+    pub recipe: Recipe,
+    /// The members' processes.
+    pub daemons: Daemons,
     _servers: Vec<(Server, KillOnDrop)>,
     _routers: Vec<BgpRouter>,
-    pub(super) network: Network,
+    /// The hosts, and the WAN between them.
+    pub network: Network,
 }
 
 impl Sites {
-    pub(super) fn start(recipe: Recipe) -> Self {
+    /// Returns once all sites serve.
+    pub fn start(recipe: Recipe) -> Self {
         let network = Network::build(recipe.sizes);
         let hosts = network.members.iter().map(|member| member.netns.clone()).collect();
         let mut sites = Self {
@@ -188,7 +198,8 @@ impl Sites {
         });
     }
 
-    pub(super) fn until_settled(&self) {
+    /// Waits until the members are one cluster, and all sites serve.
+    pub fn until_settled(&self) {
         self.until_joined();
         // With `l2` and owners at other sites, some members reach no backend.
         if self.recipe.method != "l2" {
@@ -204,23 +215,26 @@ impl Sites {
         }
     }
 
-    pub(super) fn is_served(&self, site: usize) -> bool {
-        traffic::is_served_from(&self.network.sites[site].client, self.recipe.vip(site))
+    /// Returns true if a site's client can connect.
+    pub fn is_served(&self, site: usize) -> bool {
+        clients::is_served_from(&self.network.sites[site].client, self.recipe.vip(site))
     }
 
-    pub(super) fn power_off(&mut self, id: u32) {
+    /// Cuts a member's power.
+    pub fn power_off(&mut self, id: u32) {
         self.network.set_port(id, "down");
         self.daemons.kill(id);
         self.daemons.detach(id);
     }
 
-    pub(super) fn power_on(&mut self, id: u32) {
+    /// Restores a member's power.
+    pub fn power_on(&mut self, id: u32) {
         self.network.set_port(id, "up");
         self.daemons.spawn(id);
     }
 
     /// Cuts the power of all members of a site, and restores it.
-    pub(super) fn cold_start(&mut self, site: usize) {
+    pub fn cold_start(&mut self, site: usize) {
         let ids: Vec<u32> = self.network.members_at(site).map(|member| member.id).collect();
         ids.iter().for_each(|id| self.power_off(*id));
         ids.iter().for_each(|id| self.power_on(*id));

@@ -13,15 +13,16 @@ use std::time::Duration;
 
 use phalanx_flow::encap::GENEVE_LENGTH;
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{forwarder, ip};
 use phalanx_lab::netns::Netns;
 use phalanx_lab::wan::{End, Quality, Wan};
 
-use crate::nat::network::{cable, host, prepare_for_xdp};
+use crate::network::{cable, host, prepare_for_xdp};
+use crate::{forwarder, ip};
 
 /// A link without a fault, with a round trip of 80 ms.
-pub(super) const SOUND: Quality = Quality { delay: Duration::from_millis(40), loss: 0, largest: usize::MAX };
-pub(super) const CUT: Quality = Quality { loss: 100, ..SOUND };
+pub const SOUND: Quality = Quality { delay: Duration::from_millis(40), loss: 0, largest: usize::MAX };
+/// A link that loses every packet.
+pub const CUT: Quality = Quality { loss: 100, ..SOUND };
 
 /// The subnets of a site.
 pub(super) const LAN: u8 = 0;
@@ -38,28 +39,41 @@ pub(super) fn address(site: usize, subnet: u8, host: u8) -> IpAddr {
     [10, site as u8 + 1, subnet, host].into()
 }
 
-pub(super) fn name(site: usize) -> String {
+/// The name of the site with this index.
+pub fn name(site: usize) -> String {
     char::from(b'a' + site as u8).to_string()
 }
 
-pub(super) struct Hosts {
+/// A site's hosts, other than its members.
+#[derive(Debug)]
+pub struct Hosts {
     pub(super) router: Netns,
-    pub(super) client: Netns,
+    /// The host of the site's clients.
+    pub client: Netns,
     pub(super) backend: Netns,
 }
 
-pub(super) struct MemberHost {
-    pub(super) id: u32,
+/// The host of a member.
+#[derive(Debug)]
+pub struct MemberHost {
+    /// The member's ID.
+    pub id: u32,
     pub(super) site: usize,
     pub(super) address: IpAddr,
-    pub(super) netns: Arc<Netns>,
+    /// The host's namespace.
+    pub netns: Arc<Netns>,
     port: String,
 }
 
-pub(super) struct Network {
-    pub(super) wan: Wan,
-    pub(super) sites: Vec<Hosts>,
-    pub(super) members: Vec<MemberHost>,
+/// All sites.
+#[derive(Debug)]
+pub struct Network {
+    /// The links between the routers.
+    pub wan: Wan,
+    /// The hosts of each site.
+    pub sites: Vec<Hosts>,
+    /// The members of all sites, in the order of their IDs.
+    pub members: Vec<MemberHost>,
     _pass_programs: Vec<OwnedFd>,
 }
 
@@ -104,7 +118,8 @@ impl Network {
         }
     }
 
-    pub(super) fn members_at(&self, site: usize) -> impl Iterator<Item = &MemberHost> {
+    /// The members of one site.
+    pub fn members_at(&self, site: usize) -> impl Iterator<Item = &MemberHost> {
         self.members.iter().filter(move |member| member.site == site)
     }
 
@@ -115,7 +130,7 @@ impl Network {
     }
 
     /// Gives all links of a site this quality, and repairs the others.
-    pub(super) fn set_links(&self, site: usize, quality: Quality) {
+    pub fn set_links(&self, site: usize, quality: Quality) {
         self.wan.set_qualities(|from, to| if from == site || to == site { quality } else { SOUND });
     }
 }

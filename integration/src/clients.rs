@@ -1,7 +1,9 @@
-//! The clients of every kind, and their server.
+//! The clients of the tables of faults, and their server.
 //!
-//! The server greets a connection with its ID. It then echoes the client's bytes, or after [`LISTEN`] or [`HALF_CLOSE`]
+//! The server greets a connection with its ID. It then echoes the client's bytes, or after `LISTEN` or `HALF_CLOSE`
 //! sends messages by itself, which name their client.
+
+mod wire;
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _, Write as _};
@@ -11,14 +13,17 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread::{self, JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
-use phalanx_integration::{SOON, until};
 use phalanx_lab::netns::Netns;
 
-use super::recipes::Site;
-use super::wire::{self, WireCheck};
+use crate::{SOON, until};
 
-pub(super) const PORT: u16 = 7000;
-pub(super) const POOL_INTERVAL: Duration = Duration::from_secs(4);
+pub use self::wire::{MESSAGE_BYTES, WireCheck};
+use crate::server;
+
+/// The server's port.
+pub const PORT: u16 = 7000;
+/// Each connection of the pool is used this often.
+pub const POOL_INTERVAL: Duration = Duration::from_secs(4);
 const INTERVAL: Duration = Duration::from_millis(50);
 
 /// A connection that makes no progress for this long is broken. TCP's retransmissions are far apart after a long fault.
@@ -32,28 +37,24 @@ const HALF_CLOSE: u8 = 3;
 const REPLY_AFTER: Duration = Duration::from_secs(8);
 
 /// The server answers this byte with [`DOWNLOAD_BYTES`], and closes the connection.
-pub(super) const DOWNLOAD: u8 = 2;
-pub(super) const DOWNLOAD_BYTES: usize = 500_000;
+pub const DOWNLOAD: u8 = 2;
+/// The length of a download.
+pub const DOWNLOAD_BYTES: usize = 500_000;
 
 /// Serves until it is dropped.
-pub(super) struct Server {
+#[derive(Debug)]
+pub struct Server {
+    _tcp: server::Server,
     _alive: Arc<()>,
 }
 
 impl Server {
     /// Also echoes datagrams at `udp`.
-    pub(super) fn start(netns: &Netns, id: u8, udp: Option<SocketAddr>) -> Self {
-        let (listener, alive) =
-            (netns.listen((Ipv4Addr::UNSPECIFIED, PORT).into(), 512).unwrap(), Arc::new(()));
-        let owner = Arc::downgrade(&alive);
-        thread::spawn(move || {
-            while owner.strong_count() > 0 {
-                match listener.accept() {
-                    Ok((stream, _)) => drop(thread::spawn(move || serve(&stream, id))),
-                    Err(_) => sleep(Duration::from_millis(10)),
-                }
-            }
+    pub fn start(netns: &Netns, id: u8, udp: Option<SocketAddr>) -> Self {
+        let tcp = server::Server::start(netns, (Ipv4Addr::UNSPECIFIED, PORT).into(), move |stream| {
+            serve(stream, id)
         });
+        let alive = Arc::new(());
         if let Some(address) = udp {
             let (socket, owner) =
                 (netns.enter(|| UdpSocket::bind(address)).unwrap().unwrap(), Arc::downgrade(&alive));
@@ -64,7 +65,7 @@ impl Server {
                 }
             });
         }
-        Self { _alive: alive }
+        Self { _tcp: tcp, _alive: alive }
     }
 }
 
@@ -94,50 +95,53 @@ fn serve(mut stream: &TcpStream, id: u8) -> io::Result<()> {
 }
 
 /// Has the server send its messages for the client with this port.
-pub(super) fn listen_as(mut stream: &TcpStream, port: u16) -> io::Result<()> {
+pub fn listen_as(mut stream: &TcpStream, port: u16) -> io::Result<()> {
     stream.write_all(&[&[LISTEN][..], &port.to_be_bytes()].concat())
 }
 
 /// Opens a connection from the calling thread's namespace, and returns it with its server's ID.
-pub(super) fn connect(vip: SocketAddr, timeout: Duration) -> io::Result<(TcpStream, u8)> {
+pub fn connect(vip: SocketAddr, timeout: Duration) -> io::Result<(TcpStream, u8)> {
     let (mut stream, mut id) = (TcpStream::connect_timeout(&vip, timeout)?, [0]);
     stream.set_read_timeout(Some(timeout))?;
     stream.read_exact(&mut id)?;
     Ok((stream, id[0]))
 }
 
-pub(super) fn is_served(site: &Site) -> bool {
-    is_served_from(&site.network.client, site.recipe.vip())
-}
-
 /// Opens enough connections that every member owns some.
-pub(super) fn is_served_from(client: &Netns, vip: SocketAddr) -> bool {
+pub fn is_served_from(client: &Netns, vip: SocketAddr) -> bool {
     client.enter(|| (0..12).all(|_| connect(vip, Duration::from_millis(900)).is_ok())).unwrap()
 }
 
 /// Connections that are used only on demand.
-pub(super) struct Idle(Vec<TcpStream>);
+#[derive(Debug)]
+pub struct Idle(Vec<TcpStream>);
 
 impl Idle {
-    pub(super) fn open(client: &Netns, vip: SocketAddr, count: usize) -> Self {
+    /// Opens `count` connections.
+    pub fn open(client: &Netns, vip: SocketAddr, count: usize) -> Self {
         Self(client.enter(|| (0..count).map(|_| connect(vip, SOON).unwrap().0).collect()).unwrap())
     }
 
-    pub(super) fn assert_alive(&self) {
+    /// Uses each connection once, and asserts that none is broken.
+    pub fn assert_alive(&self) {
         assert_eq!(self.count_broken(), 0, "idle connections broke");
     }
 
     /// Uses each connection once.
-    pub(super) fn count_broken(&self) -> usize {
+    pub fn count_broken(&self) -> usize {
         let sent: Vec<_> = self.0.iter().map(|mut stream| stream.write_all(&[0]).map(|()| stream)).collect();
         sent.into_iter().map(|stream| stream?.read_exact(&mut [0])).filter(io::Result::is_err).count()
     }
 }
 
+/// How a client uses its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+pub enum Kind {
+    /// It sends a request every 50 ms.
     Busy,
+    /// It sends a request at each [`POOL_INTERVAL`].
     Pool,
+    /// It only receives.
     Listener,
     /// It sends a request and its FIN, and waits for the reply.
     HalfClosed,
@@ -145,10 +149,12 @@ pub(super) enum Kind {
     Short,
     /// A busy connection of a program on a member.
     OnMember,
+    /// It sends a datagram every 50 ms.
     Udp,
 }
 
 /// What one client has seen.
+#[derive(Debug)]
 struct Seen {
     kind: Kind,
     server: Option<u8>,
@@ -158,13 +164,14 @@ struct Seen {
 }
 
 /// The running clients.
-pub(super) struct Traffic {
+#[derive(Debug)]
+pub struct Traffic {
     progress: Arc<Progress>,
     clients: Vec<JoinHandle<Vec<Seen>>>,
     wire: WireCheck,
 }
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Progress {
     /// The lasting connections that have yet to open.
     opening: AtomicU32,
@@ -179,7 +186,7 @@ impl Progress {
 
 impl Traffic {
     /// Most clients run on the host `client`, and some on `member`.
-    pub(super) fn start(client: &Netns, member: &Netns, vip: SocketAddr, has_udp: bool) -> Self {
+    pub fn start(client: &Netns, member: &Netns, vip: SocketAddr, has_udp: bool) -> Self {
         let mut traffic =
             Self { progress: Arc::default(), clients: Vec::new(), wire: WireCheck::start(client) };
         let udp = if has_udp { 6 } else { 0 };
@@ -209,12 +216,12 @@ impl Traffic {
     }
 
     /// Waits until all lasting connections are open.
-    pub(super) fn until_open(&self) {
+    pub fn until_open(&self) {
         until("the connections are open", || self.progress.opening.load(Ordering::Relaxed) == 0);
     }
 
     /// Lets every connection make progress once more.
-    pub(super) fn finish(mut self) -> Outcome {
+    pub fn finish(mut self) -> Outcome {
         self.progress.stops.store(true, Ordering::Relaxed);
         let seen = self.clients.drain(..).flat_map(|client| client.join().unwrap()).collect();
         Outcome { seen, foreign_segments: self.wire.foreign_segments() }
@@ -250,7 +257,7 @@ fn use_connection(seen: &mut Seen, vip: SocketAddr, phase: Duration, progress: &
         Kind::HalfClosed => {
             stream.write_all(&[&[HALF_CLOSE][..], &port.to_be_bytes()].concat())?;
             stream.shutdown(Shutdown::Write)?;
-            return stream.read_exact(&mut [0; wire::MESSAGE_BYTES]);
+            return stream.read_exact(&mut [0; MESSAGE_BYTES]);
         }
         Kind::Pool => sleep(phase),
         _ => {}
@@ -306,7 +313,8 @@ fn exchange_datagrams(seen: &mut Seen, vip: SocketAddr, goes_on: &dyn Fn() -> bo
 }
 
 /// What all clients have seen.
-pub(super) struct Outcome {
+#[derive(Debug)]
+pub struct Outcome {
     seen: Vec<Seen>,
     foreign_segments: usize,
 }
@@ -318,7 +326,7 @@ impl Outcome {
     }
 
     /// Describes the broken connections, by kind and error, and the segments that reached the wrong client.
-    pub(super) fn broken(&self, gone: Option<u32>, may_break: impl Fn(Kind) -> bool) -> Vec<String> {
+    pub fn broken(&self, gone: Option<u32>, may_break: impl Fn(Kind) -> bool) -> Vec<String> {
         let mut counts = BTreeMap::<_, usize>::new();
         for seen in self.clients(gone).filter(|seen| seen.kind != Kind::Short && !may_break(seen.kind)) {
             if let Some(error) = &seen.error {
@@ -336,13 +344,13 @@ impl Outcome {
     }
 
     /// Counts the short connections that failed.
-    pub(super) fn not_opened(&self) -> usize {
+    pub fn not_opened(&self) -> usize {
         self.seen.iter().filter(|seen| seen.kind == Kind::Short && seen.error.is_some()).count()
     }
 
     /// Describes the longest stall of each kind that began before the repair and after it, in seconds. Also counts the short
     /// connections that failed.
-    pub(super) fn stalls(&self, gone: Option<u32>, repaired: Instant) -> String {
+    pub fn stalls(&self, gone: Option<u32>, repaired: Instant) -> String {
         let mut longest = BTreeMap::<_, [f64; 2]>::new();
         for seen in self.clients(gone).filter(|seen| seen.error.is_none()) {
             for (began, length) in &seen.waits {

@@ -302,7 +302,7 @@ impl Cluster {
     }
 
     /// Returns each running member's response body.
-    pub fn get(&self, path: &str) -> Result<Vec<String>> {
+    fn get(&self, path: &str) -> Result<Vec<String>> {
         let get = |id| Ok(self.site.get(id, path).with_context(|| format!("GET {path} of member {id}"))?.1);
         self.site.ids().filter(|id| self.site.member(*id).is_running()).map(get).collect()
     }

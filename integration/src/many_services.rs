@@ -23,7 +23,7 @@ pub fn to_toml(count: u32, each: u32, stride: u32, drained: u32) -> String {
 }
 
 /// Returns the address of the backend with this number.
-pub const fn backend(number: u32) -> Ipv4Addr {
+const fn backend(number: u32) -> Ipv4Addr {
     address(19, number)
 }
 

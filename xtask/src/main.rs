@@ -107,8 +107,6 @@ enum Bench {
     /// CPU time of a cluster's packet path and daemons beside nftables DNAT, its capacity, and its recovery from
     /// overload. Needs root and nft. See `cargo xtask bench cluster -- --help`.
     Cluster,
-    /// Packets per second of the raw-socket forwarder, compared with a reference that makes no decisions. Needs root.
-    Rawsock,
     /// Per-packet cost of the XDP program, compared with a reflector and a minimal program. Needs root. Add `-- --json`
     /// for JSON.
     Xdp,
@@ -117,18 +115,9 @@ enum Bench {
     /// CPU time of a daemon with many services for its start, a drain and a reload, and how long its control task
     /// stalls. Needs root. See `cargo xtask bench services -- --help`.
     Services,
-    /// Time, CPU time and bytes to apply 1,000 services to ten members, and to change one backend. Needs root and nft.
-    Catalog,
-    /// Time until 1,000 VIPs have reached four BGP routers. Needs root and BIRD.
-    Bgp,
     /// Time until a change in Kubernetes is in force, and a member's memory, with 500 Services. Needs root and the
     /// programs that `.ci/release kubernetes` installs.
     Kubernetes,
-    /// Time to apply one change among 1,000 members or backends, compared with a full rebuild.
-    Ranking,
-    /// Transfer of a million flows to a joining daemon, compared with a plain QUIC stream, and the packet rate
-    /// meanwhile. Needs root.
-    Transfer,
     /// Stalls of keepalived with HAProxy under the faults of the README's pair. Needs root, nft and both programs.
     Proxies,
     /// What each `owner_site` costs a client whose VIP and backend are at its own site. Needs root.
@@ -222,22 +211,14 @@ fn features(root: &Path) -> Result<()> {
 fn bench(root: &Path, which: Bench, arguments: &[String]) -> Result<()> {
     let example = match which {
         Bench::Cluster => "cluster",
-        Bench::Rawsock => "rawsock",
         Bench::Xdp => "xdp",
         Bench::Checks => "checks",
         Bench::Services => "services",
-        Bench::Catalog => "catalog",
-        Bench::Bgp => "bgp",
         Bench::Kubernetes => "kubernetes_scale",
-        Bench::Transfer => "transfer",
         Bench::Proxies => "proxies",
         Bench::Wan => "wan",
-        Bench::Ranking => {
-            let run = ["bench", "-p", "phalanx-bench", "--features", "criterion", "--bench", "ranking", "--"];
-            return execute(cargo(root, &run).args(arguments));
-        }
     };
-    let starts_daemons = !matches!(which, Bench::Proxies | Bench::Rawsock | Bench::Xdp);
+    let starts_daemons = !matches!(which, Bench::Proxies | Bench::Xdp);
     if starts_daemons && !arguments.iter().any(|argument| argument.starts_with("--program")) {
         let features = if matches!(which, Bench::Kubernetes) { &release::FEATURES[..] } else { &[] };
         execute(cargo(root, &["build", "--release", "-p", "phalanx", "--bin", "phalanx"]).args(features))?;
@@ -250,8 +231,5 @@ fn bench(root: &Path, which: Bench, arguments: &[String]) -> Result<()> {
     }
     let program = target(root).join("release/phalanx");
     let mut run = cargo(root, &["run", "--release", "-p", "phalanx-bench", "--example", example, "--"]);
-    if matches!(which, Bench::Transfer) {
-        run.arg(&program);
-    }
     execute(run.args(arguments).env("PHALANX_PROGRAM", program))
 }

@@ -2,12 +2,11 @@
 //!
 //! `docs/contributing/benchmarks.md` describes the method.
 //!
-//! `capacity`, `overload`, `rest` and `listing` measure clusters alone. On a small machine the generator can reach its limit before
+//! `capacity`, `overload` and `rest` measure clusters alone. On a small machine the generator can reach its limit before
 //! the daemons do; `--cpu` then compares programs at an equal, smaller CPU budget.
 
 mod capacity;
 mod cost;
-mod listing;
 mod overload;
 mod rates;
 mod requests;
@@ -57,7 +56,7 @@ struct Options {
     /// Connections per second, instead of the workload's own rate. For capacity, the first rate to try.
     #[arg(long, value_parser = clap::value_parser!(u32).range(100..=1_000_000))]
     rate: Option<u32>,
-    /// The number of open connections for busy, idle, rest and listing, instead of the workload's own.
+    /// The number of open connections for busy, idle and rest, instead of the workload's own.
     #[arg(long, value_parser = clap::value_parser!(u32).range(100..=10_000_000))]
     connections: Option<u32>,
     /// Spread the four members over this many sites, with `owner_site = "entry"`. For the workloads of synthetic traffic
@@ -70,9 +69,6 @@ struct Options {
     /// Give each backend a site, so that members prefer the backends of their own.
     #[arg(long, requires = "sites")]
     local_backends: bool,
-    /// The number of clients that list connections at once, for listing.
-    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=32))]
-    clients: u32,
     /// Limit each daemon to this share of one CPU, for capacity and during the burst of overload [default: none; 5 for
     /// overload].
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
@@ -124,8 +120,6 @@ enum Workload {
     Overload,
     /// The CPU time of two members that hold a million flows and get no traffic.
     Rest,
-    /// The replication delay of two members with a million flows, while clients list the connections.
-    Listing,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -185,9 +179,8 @@ fn run(options: &Options) -> Result<()> {
     let candidates = candidates(options)?;
     let by_forwarder = || candidates.chunk_by(|one, other| one.forwarder == other.forwarder);
     for &workload in &options.workloads {
-        use Workload::{Capacity, Http, Listing, Overload, Rates, Requests, Rest, Streams};
-        let has_one_site =
-            matches!(workload, Http | Capacity | Overload | Listing | Rates | Requests | Rest | Streams);
+        use Workload::{Capacity, Http, Overload, Rates, Requests, Rest, Streams};
+        let has_one_site = matches!(workload, Http | Capacity | Overload | Rates | Requests | Rest | Streams);
         ensure!(
             options.sites.is_none() || !has_one_site,
             "--sites does not apply to the workload {workload:?}"
@@ -205,7 +198,6 @@ fn run(options: &Options) -> Result<()> {
             Workload::Dns => cost::run(&Traffic::dns(options), options, &candidates)?,
             Workload::Capacity => capacity::run(options, &candidates)?,
             Workload::Overload => overload::run(options, &candidates)?,
-            Workload::Listing => listing::run(options, &candidates)?,
             Workload::Streams => {
                 for group in by_forwarder() {
                     streams::run(options, group)?;

@@ -1,9 +1,8 @@
 //! Operator commands: one that is sent to any member takes effect on all of them, and breaks no connection. Needs root.
 
-use std::io::{ErrorKind, Read as _};
+use std::io::ErrorKind;
 use std::os::unix::net::UnixStream;
 use std::process::Output;
-use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use phalanx_integration::{Connection, MANY, Site, backends, http, text, until};
@@ -57,27 +56,37 @@ fn backend_drain_applies_to_all_members_until_undrained() {
     old.iter_mut().for_each(Connection::assert_works);
 }
 
+/// A busy machine only delays both timers, so this asserts that neither fires early. The tests of `phalanx_control::overrides`
+/// show in virtual time that they fire on time.
 #[test]
 fn timed_drain_expires_and_resets_connections_at_its_deadline() {
+    /// The members count whole milliseconds on coarse clocks.
+    const CLOCK_ERROR: Duration = Duration::from_millis(100);
     let site = Site::builder(3).start();
-    let mut old = site.open_many();
+    let old = site.open_many();
     assert_eq!(backends(&old), [1, 2].into());
-    site.run_clean(2, &["drain", &site.backend_address(1), "--deadline", "3s", "--for", "8s"]);
+    let (mut drained, mut kept): (Vec<_>, Vec<_>) =
+        old.into_iter().partition(|connection| connection.backend == 1);
     let begin = Instant::now();
-    old.iter_mut().for_each(Connection::assert_works);
-    assert!(begin.elapsed() < Duration::from_secs(2), "this machine is too slow for this test");
-    sleep(Duration::from_secs(5).saturating_sub(begin.elapsed()));
-    for connection in &mut old {
-        if connection.backend == 2 {
-            connection.assert_works();
-            continue;
-        }
-        let error = connection.client.read(&mut [0]).expect_err("the drain deadline has passed");
-        assert_eq!(error.kind(), ErrorKind::ConnectionReset);
-    }
+    site.run_clean(2, &["drain", &site.backend_address(1), "--deadline", "3s", "--for", "8s"]);
     assert_eq!(site.backends_in_use(), [2].into());
-    until("the drain expires", || site.backends_in_use() == [1, 2].into());
-    assert!(begin.elapsed() < Duration::from_secs(11), "the drain lasted {:?}", begin.elapsed());
+    let is_reset = |connection: &Connection| {
+        let error = connection.client.take_error().expect("the socket's error");
+        error.inspect(|error| assert_eq!(error.kind(), ErrorKind::ConnectionReset)).is_some()
+    };
+    until("the drained backend's connections are reset", || {
+        let resets = drained.extract_if(.., |connection| is_reset(connection)).count();
+        assert!(resets == 0 || begin.elapsed() + CLOCK_ERROR >= Duration::from_secs(3), "a reset came early");
+        drained.is_empty()
+    });
+    kept.iter_mut().for_each(Connection::assert_works);
+    // Each member ends the drain at its own tick, and until then resets connections that another sends to the backend.
+    until("the drain has expired on all members", || {
+        let expired = site.ids().filter(|id| site.log(*id).contains("override cleared")).count();
+        assert!(expired == 0 || begin.elapsed() + CLOCK_ERROR >= Duration::from_secs(8), "it expired early");
+        expired == site.ids().count()
+    });
+    assert_eq!(site.backends_in_use(), [1, 2].into());
 }
 
 #[test]

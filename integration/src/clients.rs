@@ -343,6 +343,21 @@ impl Outcome {
         failures
     }
 
+    /// Describes each kind of client that has waited for longer than `limit`.
+    pub fn stalled_beyond(&self, gone: Option<u32>, limit: Duration) -> Vec<String> {
+        let mut longest = BTreeMap::<_, Duration>::new();
+        for seen in self.clients(gone).filter(|seen| seen.error.is_none()) {
+            for (_, length) in seen.waits.iter().filter(|(_, length)| *length > limit) {
+                let stall = longest.entry(seen.kind).or_default();
+                *stall = (*stall).max(*length);
+            }
+        }
+        longest
+            .iter()
+            .map(|(kind, stall)| format!("{kind:?} stalled for {stall:.1?}, over {limit:?}"))
+            .collect()
+    }
+
     /// Counts the short connections that failed.
     pub fn not_opened(&self) -> usize {
         self.seen.iter().filter(|seen| seen.kind == Kind::Short && seen.error.is_some()).count()

@@ -1,5 +1,7 @@
 //! The faults, their repairs, and the problems that they may cause.
 
+use std::time::Duration;
+
 use phalanx_config::{GOSSIP_PORT, HANDOFF_PORT, TRANSFER_PORT};
 use phalanx_integration::clients::Kind;
 use phalanx_integration::network::{Family, attach_accepting_program};
@@ -90,6 +92,23 @@ impl Fault {
     /// Returns true if the daemon that relays the connections of its host's programs stops (docs/reference/floating-ip.md).
     pub(super) fn may_break(self, recipe: Recipe, kind: Kind) -> bool {
         (self, recipe, kind) == (Self::RestartAll, Recipe::FloatingIp, Kind::OnMember)
+    }
+
+    /// The longest that a client may wait. docs/reference/failures.md has the measured stalls.
+    ///
+    /// TCP retransmits after 0.2, 0.6, 1.4, 3, 6.2 and 12.6 s, so each limit lies between two of these times.
+    pub(super) fn stall_limit(self) -> Duration {
+        Duration::from_secs(match self {
+            // The manual has up to 1.5 s.
+            Self::PowerLoss | Self::Kill | Self::Restart | Self::Pause => 5,
+            Self::GossipBlocked | Self::TransferBlocked | Self::ForeignProgram => 5,
+            // These come within a minute of a merge, for which the manual has 3 s.
+            Self::Cable | Self::SilentPort => 10,
+            // The manual has 2 to 4 s.
+            Self::LostRoute | Self::WrongGateway | Self::HandOffsBlocked => 10,
+            // The manual has 7 s.
+            Self::RestartAll => 15,
+        })
     }
 
     /// The problems that name the cause. One of them must be reported.

@@ -1,10 +1,10 @@
 //! The manual's recipes under ordinary faults, with several kinds of clients at once. Each test is one recipe, with the faults
 //! on the member that has the VIP or on another. `PHALANX_FAULTS=Cable,Pause` selects faults.
 //!
-//! A cell passes if no connection breaks unless its server is gone, service resumes, a problem names the cause and none names
-//! another, and the problems end after the repair. It prints the longest stall of each kind of client, in seconds,
-//! from the fault and from the repair. Members distrust idle records for about a minute after a merge, so measure a fault
-//! that follows one on its own.
+//! A cell passes if no connection breaks unless its server is gone, no client stalls beyond the cell's limit, and a problem
+//! names the cause and none names another. All problems must end after the row's last repair. A cell prints the longest stall
+//! of each kind of client, in seconds, from the fault and from the repair. Members distrust idle records for about a minute
+//! after a merge, so measure a fault that follows one on its own.
 
 mod faults;
 mod recipes;
@@ -25,7 +25,7 @@ use self::recipes::{Recipe, Site};
 /// Every connection of the pool is idle at some fault, and is used during it.
 const WARM_UP: Duration = clients::POOL_INTERVAL;
 const LEAST_FAULT: Duration = Duration::from_secs(8);
-/// The time by which service must have resumed, and the cause must be reported.
+/// The time by which the cause must be reported.
 const LONGEST_FAULT: Duration = Duration::from_secs(25);
 /// Some problems stay for a minute after their cause.
 const LONGEST_RECOVERY: Duration = Duration::from_secs(90);
@@ -46,16 +46,30 @@ fn is_selected(fault: &impl std::fmt::Debug) -> bool {
 fn check(recipe: Recipe, target: Target) {
     let mut site = Site::start(recipe);
     let mut failures = Vec::new();
+    // The first cell would take a problem of the start for a leftover.
+    assert_eq!(await_end_of_problems(&site, |_| true), [].into());
     for fault in FAULTS.into_iter().filter(is_selected).filter(|fault| fault.applies(target)) {
         let (stalls, found) = run_cell(&mut site, target, fault);
         println!("| {recipe:?} | {target:?} | {fault:?} | {stalls} | {}", found.join("; "));
         failures.extend(found.into_iter().map(|failure| format!("{fault:?}: {failure}")));
+    }
+    let problems = await_end_of_problems(&site, |_| true);
+    if !problems.is_empty() {
+        failures.push(format!("problems stay: {problems:?}"));
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 /// Returns the stalls, and what has failed.
 fn run_cell(site: &mut Site, target: Target, fault: Fault) -> (String, Vec<String>) {
+    let mut failures = Vec::new();
+    let causes = fault.causes(site.recipe);
+    // A problem from an earlier cell must not pass for this fault's.
+    let stale_causes = await_end_of_problems(site, |code| causes.contains(&code));
+    if !stale_causes.is_empty() {
+        failures.push(format!("problems of earlier faults stay: {stale_causes:?}"));
+    }
+
     let holder = site.holder();
     let next = holder % site.recipe.members() + 1;
     let (id, survivor) = if target == Target::Holder { (holder, next) } else { (next, holder) };
@@ -63,8 +77,9 @@ fn run_cell(site: &mut Site, target: Target, fault: Fault) -> (String, Vec<Strin
         Traffic::start(&site.network.client, site.host(survivor), site.recipe.vip(), site.recipe.has_udp());
     sleep(WARM_UP);
 
-    let mut failures = Vec::new();
-    let causes = fault.causes(site.recipe);
+    // What an earlier cell has left is not false, until it has ended once.
+    let mut leftovers = site.problems();
+    let stall_limit = fault.stall_limit();
     let mut injected = fault.inject(site, id);
     let mut repetitions = [LEAST_FAULT, 2 * LEAST_FAULT].into_iter().peekable();
     let began = Instant::now();
@@ -72,9 +87,17 @@ fn run_cell(site: &mut Site, target: Target, fault: Fault) -> (String, Vec<Strin
     let (mut has_resumed, mut is_named) = (false, false);
     while began.elapsed() < if has_resumed && is_named { LEAST_FAULT } else { LONGEST_FAULT } {
         sleep(Duration::from_millis(500));
-        reported.extend(site.problems());
+        let problems = site.problems();
+        leftovers.retain(|code| problems.contains(code));
+        reported.extend(problems.difference(&leftovers).cloned());
         is_named = causes.is_empty() || causes.iter().any(|cause| reported.contains(*cause));
-        has_resumed = has_resumed || site.is_served();
+        if !has_resumed {
+            let asked_after = began.elapsed();
+            has_resumed = site.is_served();
+            if !has_resumed && asked_after > stall_limit {
+                break;
+            }
+        }
         // The member may have moved in front before the program took an echo, and then has nothing to report.
         if fault == Fault::ForeignProgram
             && !is_named
@@ -84,7 +107,7 @@ fn run_cell(site: &mut Site, target: Target, fault: Fault) -> (String, Vec<Strin
         }
     }
     if !has_resumed {
-        failures.push("service does not resume".to_owned());
+        failures.push(format!("service does not resume within {stall_limit:?}"));
     }
     if !is_named {
         failures.push(format!("no problem is one of {causes:?}"));
@@ -100,13 +123,21 @@ fn run_cell(site: &mut Site, target: Target, fault: Fault) -> (String, Vec<Strin
     let outcome = traffic.finish();
     let gone = fault.takes_server(site.recipe).then_some(id);
     failures.extend(outcome.broken(gone, |kind| fault.may_break(site.recipe, kind)));
-    while !site.problems().is_empty() && repaired.elapsed() < LONGEST_RECOVERY {
+    failures.extend(outcome.stalled_beyond(gone, stall_limit));
+    (outcome.stalls(gone, repaired), failures)
+}
+
+/// Waits until the problems with these codes have ended, and returns those that stay.
+fn await_end_of_problems(site: &Site, is_awaited: impl Fn(&str) -> bool) -> BTreeSet<String> {
+    let began = Instant::now();
+    loop {
+        let mut problems = site.problems();
+        problems.retain(|code| is_awaited(code));
+        if problems.is_empty() || began.elapsed() >= LONGEST_RECOVERY {
+            return problems;
+        }
         sleep(Duration::from_secs(1));
     }
-    if repaired.elapsed() >= LONGEST_RECOVERY {
-        failures.push(format!("problems stay: {:?}", site.problems()));
-    }
-    (outcome.stalls(gone, repaired), failures)
 }
 
 macro_rules! rows {

@@ -127,11 +127,7 @@ fn one_stopped_for_five_seconds() -> LabOptions {
     LabOptions { duration: options.duration.map(|duration| duration + pause), ..options }
 }
 
-#[test]
-fn five_second_pause_breaks_nothing() {
-    lossless_with_a_third_deviating(one_stopped_for_five_seconds());
-}
-
+/// The negative control of `each_change::ecmp::paused_daemon_breaks_nothing`.
 #[test]
 fn five_second_pause_breaks_connections_without_replication() {
     lossy(without_replication(one_stopped_for_five_seconds()));

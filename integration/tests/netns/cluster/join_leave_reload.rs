@@ -1,8 +1,7 @@
-//! Graceful joins, leaves and upgrades, and configuration reloads.
+//! Graceful joins, and the negative controls of the leave and the upgrade in `each_change::ecmp`.
 
 use phalanx_integration::{
-    assert_every_member_was_upgraded, at, deviating, lossless_with_a_third_deviating, lossy, site,
-    without_pins, without_replication,
+    at, deviating, lossless_with_a_third_deviating, lossy, site, without_pins, without_replication,
 };
 use phalanx_lab::{Action, LabOptions, Topology};
 
@@ -38,25 +37,8 @@ fn leave_one() -> LabOptions {
 }
 
 #[test]
-fn leave_breaks_nothing() {
-    lossless_with_a_third_deviating(leave_one());
-}
-
-#[test]
 fn leave_breaks_connections_without_replication() {
     lossy(without_replication(leave_one()));
-}
-
-#[test]
-fn reload_breaks_nothing() {
-    let events = deviating(&[
-        at(1.5, Action::Reload(Some(1))),
-        at(1.7, Action::Reload(None)),
-        at(2.0, Action::Reload(None)),
-        // The kill shows that the backups' records survived the reloads.
-        at(2.2, Action::Kill(3)),
-    ]);
-    lossless_with_a_third_deviating(site(CONNECTIONS, &events));
 }
 
 fn upgrade() -> LabOptions {
@@ -66,13 +48,6 @@ fn upgrade() -> LabOptions {
         cluster_lines: "bootstrap_wait = \"5s\"".to_owned(),
         ..site(CONNECTIONS, &deviating(&[at(2.0, Action::Upgrade(None))]))
     }
-}
-
-/// The upgrade replaces every process that saw the connections open, so their records must survive three transfers.
-#[test]
-fn rolling_upgrade_breaks_nothing() {
-    let report = lossless_with_a_third_deviating(upgrade());
-    assert_every_member_was_upgraded(&report);
 }
 
 #[test]

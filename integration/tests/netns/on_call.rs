@@ -68,19 +68,19 @@ fn crash_is_one_problem_and_its_summary_survives_a_restart_of_all_members() {
 #[test]
 fn drain_does_not_end_a_backends_failure() {
     let site = named_site(1, |site| {
+        // If the other backend failed its first check, that failure would end too.
+        site.serve(1, 81);
         site.service("web", 81, "[service.health]\nkind = \"tcp\"\ninterval = \"200ms\"")
     });
-    site.serve(1, 81);
     site.until_health(1, 0, ["unhealthy", "healthy"]);
     // Incidents are watched once per second.
     std::thread::sleep(std::time::Duration::from_secs(2));
-    let before = site.run_ok(1, &["events"]).matches("has ended").count();
     site.run_ok(1, &["drain", "web", &site.backend_address(1)]);
     std::thread::sleep(std::time::Duration::from_secs(3));
     let ended = || site.run_ok(1, &["events"]).matches("has ended").count();
-    assert_eq!(ended(), before);
+    assert_eq!(ended(), 0);
     site.serve(0, 81);
-    until("the recovery ends the failure", || ended() > before);
+    until("the recovery ends the failure", || ended() > 0);
 }
 
 #[test]

@@ -97,12 +97,14 @@ impl Fault {
     /// The longest that a client may wait. docs/reference/failures.md has the measured stalls.
     ///
     /// TCP retransmits after 0.2, 0.6, 1.4, 3, 6.2 and 12.6 s, so each limit lies between two of these times.
-    pub(super) fn stall_limit(self) -> Duration {
+    pub(super) fn stall_limit(self, recipe: Recipe) -> Duration {
         Duration::from_secs(match self {
+            // New connections wait about 4 s, until the server on the member has failed its checks.
+            _ if self.takes_server(recipe) => 10,
             // The manual has up to 1.5 s.
             Self::PowerLoss | Self::Kill | Self::Restart | Self::Pause => 5,
             Self::GossipBlocked | Self::TransferBlocked | Self::ForeignProgram => 5,
-            // These come within a minute of a merge, for which the manual has 3 s.
+            // These come within a minute of a merge, for which the manual has 3 s. With two NICs, it has 4 s.
             Self::Cable | Self::SilentPort => 10,
             // The manual has 2 to 4 s.
             Self::LostRoute | Self::WrongGateway | Self::HandOffsBlocked => 10,

@@ -79,7 +79,7 @@ fn run_cell(site: &mut Site, target: Target, fault: Fault) -> (String, Vec<Strin
 
     // What an earlier cell has left is not false, until it has ended once.
     let mut leftovers = site.problems();
-    let stall_limit = fault.stall_limit();
+    let stall_limit = fault.stall_limit(site.recipe);
     let mut injected = fault.inject(site, id);
     let mut repetitions = [LEAST_FAULT, 2 * LEAST_FAULT].into_iter().peekable();
     let began = Instant::now();

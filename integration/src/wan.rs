@@ -132,7 +132,9 @@ impl Sites {
         sites.until_joined();
         let file = sites.daemons.directory.path().join("services.toml");
         std::fs::write(&file, recipe.services()).unwrap();
-        sites.daemons.run_ok(1, &["apply", file.to_str().unwrap()]);
+        // `run_ok` would print the services between a benchmark's results.
+        let applied = sites.daemons.command(1, &["apply", file.to_str().unwrap()]).output().unwrap();
+        assert!(applied.status.success(), "{applied:?}");
         sites.until_settled();
         sites.daemons.assert_hooks();
         sites

@@ -7,10 +7,10 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use phalanx::lab::member::{BackendLine, Member, site_name};
-use phalanx::lab::metrics::{self};
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{SOON, Site};
+use phalanx_lab::member::{BackendLine, Member, site_name};
+use phalanx_lab::metrics::{self};
 use serde_json::Value;
 use toml::Table;
 
@@ -302,7 +302,7 @@ impl Cluster {
     }
 
     /// Returns each running member's response body.
-    pub fn get(&self, path: &str) -> Result<Vec<String>> {
+    fn get(&self, path: &str) -> Result<Vec<String>> {
         let get = |id| Ok(self.site.get(id, path).with_context(|| format!("GET {path} of member {id}"))?.1);
         self.site.ids().filter(|id| self.site.member(*id).is_running()).map(get).collect()
     }

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use phalanx::lab::{Action, LabOptions, Topology};
 use phalanx_flow::Method;
 use phalanx_integration::{
     at, deviating, lossless_with_a_third_deviating, lossy, site, without_pins, without_replication,
 };
+use phalanx_lab::{Action, LabOptions, Topology};
 
 /// The lab's default number of long-lived connections.
 const CONNECTIONS: u32 = 2000;
@@ -127,11 +127,7 @@ fn one_stopped_for_five_seconds() -> LabOptions {
     LabOptions { duration: options.duration.map(|duration| duration + pause), ..options }
 }
 
-#[test]
-fn five_second_pause_breaks_nothing() {
-    lossless_with_a_third_deviating(one_stopped_for_five_seconds());
-}
-
+/// The negative control of `each_change::ecmp::paused_daemon_breaks_nothing`.
 #[test]
 fn five_second_pause_breaks_connections_without_replication() {
     lossy(without_replication(one_stopped_for_five_seconds()));

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::ops::Range;
 use std::process::Command;
 use std::sync::Arc;
@@ -10,8 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use phalanx::lab::{Lab, LabOptions, metrics};
+use phalanx_integration::server::{Server, echo};
 use phalanx_integration::{SMALL_TABLE, program, site, start_members, stdout_of, until};
+use phalanx_lab::{Lab, LabOptions, metrics};
 use phalanx_testkit::conformance::frames::frame;
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -22,24 +23,11 @@ const FLOOD_PACKETS: u64 = 200_000;
 /// The smallest `max_flows` that the configuration accepts.
 const MIN_FLOWS: usize = 1024;
 
-/// Echoes every byte on every connection, on background threads.
-fn echo(listener: TcpListener) {
-    listener.set_nonblocking(false).expect("blocking");
-    thread::spawn(move || {
-        while let Ok((mut stream, _)) = listener.accept() {
-            thread::spawn(move || {
-                let mut byte = [0];
-                while stream.read_exact(&mut byte).is_ok() && stream.write_all(&byte).is_ok() {}
-            });
-        }
-    });
-}
-
 /// Starts members and echo servers, without the lab's own traffic.
 fn quiet_site(options: LabOptions) -> Lab {
     let mut lab = Lab::new(LabOptions { traffic: false, ..options }).expect("a lab");
     for (_, listener) in lab.world().listeners().expect("servers") {
-        echo(listener);
+        Server::on(listener, echo).detach();
     }
     start_members(&mut lab);
     lab
@@ -135,7 +123,7 @@ fn connections_survive_a_reported_syn_flood() {
         stdout_of(netns, Command::new(program()).args(words))
     };
     let total = |name: &str| -> f64 {
-        let of = |member: &phalanx::lab::network::Host| {
+        let of = |member: &phalanx_lab::network::Host| {
             let mut response = None;
             until("the member serves its metrics", || {
                 response = metrics::get(&member.netns, "/metrics").ok();
@@ -202,7 +190,7 @@ fn full_flow_table_is_logged_once_by_the_full_member() {
         keep: Some(directory.path().to_owned()),
         ..site(0, &[])
     });
-    let warns_table_full = |member: &phalanx::lab::network::Host| {
+    let warns_table_full = |member: &phalanx_lab::network::Host| {
         let members: Option<serde_json::Value> = metrics::ask(&member.netns, "/v1/members");
         members.is_some_and(|members| members["warnings"].to_string().contains("flow table is full"))
     };

@@ -104,7 +104,24 @@ impl Override {
     pub fn is_active(&self, now: Instant) -> bool {
         self.value != OverrideValue::File && self.ends.is_none_or(|ends| now < ends)
     }
+
+    /// Returns true if a drain's deadline has passed, and its connections are still reset.
+    pub fn is_resetting(&self, now: Instant) -> bool {
+        self.is_active(now)
+            && self.resets.is_some_and(|resets| resets <= now)
+            && self.stops_resetting().is_none_or(|stops| now < stops)
+    }
+
+    /// Members notice an expiry at different times. The resets end before the drain does, or else the last member would reset
+    /// the connections that the first one has given to the backend.
+    fn stops_resetting(&self) -> Option<Instant> {
+        let (resets, ends) = self.resets.zip(self.ends)?;
+        Some(resets + ends.saturating_duration_since(resets + MAX_LAG).max(MAX_LAG))
+    }
 }
+
+/// The longest time that a member takes to act on an override's deadline or expiry.
+const MAX_LAG: Duration = Duration::from_secs(2);
 
 /// An operator's validated request to set an override.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -341,6 +358,8 @@ impl Overrides {
                 due.push((subject.clone(), Due::Ends));
             } else if is_new(&record.resets) && record.is_active(now) {
                 due.push((subject.clone(), Due::Resets));
+            } else if is_new(&record.stops_resetting()) && record.is_active(now) {
+                due.push((subject.clone(), Due::StopsResetting));
             }
         }
         due
@@ -384,8 +403,7 @@ impl Overrides {
 
     /// Returns the service's backends whose drain deadline has passed, including those that the file no longer lists.
     pub fn overdue(&self, now: Instant, service: ServiceKey) -> Vec<BackendKey> {
-        let is_due = |record: &Override| record.resets.is_some_and(|at| at <= now);
-        let due = self.active(now).filter(|(_, record)| is_due(record));
+        let due = self.records.iter().filter(|(_, record)| record.is_resetting(now));
         due.filter_map(|(subject, _)| match subject {
             Subject::Backend(key, backend) if *key == service => Some(*backend),
             _ => None,
@@ -430,6 +448,8 @@ pub enum Due {
     Ends,
     /// The drain deadline passed, so the backend's connections are now reset.
     Resets,
+    /// The drain is about to expire, so the backend's connections are no longer reset.
+    StopsResetting,
 }
 
 #[cfg(test)]

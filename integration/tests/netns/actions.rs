@@ -80,12 +80,8 @@ fn timed_drain_expires_and_resets_connections_at_its_deadline() {
         drained.is_empty()
     });
     kept.iter_mut().for_each(Connection::assert_works);
-    // Each member ends the drain at its own tick, and until then resets connections that another sends to the backend.
-    until("the drain has expired on all members", || {
-        let expired = site.ids().filter(|id| site.log(*id).contains("override cleared")).count();
-        assert!(expired == 0 || begin.elapsed() + CLOCK_ERROR >= Duration::from_secs(8), "it expired early");
-        expired == site.ids().count()
-    });
+    until("the drain has expired", || site.backends_in_use() == [1, 2].into());
+    assert!(begin.elapsed() + CLOCK_ERROR >= Duration::from_secs(8), "it expired early");
     assert_eq!(site.backends_in_use(), [1, 2].into());
 }
 

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use phalanx::lab::netns::Netns;
 use phalanx_config::keys::KeyFileError;
 use phalanx_config::{ClusterKey, Config, Environment, ServiceSpec};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::SendError;
 use phalanx_health::{HealthDriver, HealthError, ProbeSender};
+use phalanx_lab::netns::Netns;
 use phalanx_netlink::{Address, FrameSender, Mac, Netlink, Veth};
 use phalanx_status::Problems;
 use phalanx_verdicts::{BackendCheck, Checks, Health, HealthChange};

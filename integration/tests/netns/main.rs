@@ -1,10 +1,6 @@
 //! Tests that run real processes and real traffic in network namespaces. They need root. The library's documentation
 //! explains how to run them.
 
-// `health` and `backend_health` name the lab `phalanx::lab`.
-extern crate self as phalanx;
-use phalanx_lab as lab;
-
 mod actions;
 mod advertising;
 mod backend_health;

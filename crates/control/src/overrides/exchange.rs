@@ -123,9 +123,10 @@ impl OverrideExchange {
             self.share();
         }
         self.events.extend((!due.is_empty()).then_some(OverrideEvent::Changed));
-        self.events.extend(due.into_iter().map(|(subject, due)| match due {
-            Due::Ends => OverrideEvent::Replaced(subject),
-            Due::Resets => OverrideEvent::DeadlineReached(subject),
+        self.events.extend(due.into_iter().filter_map(|(subject, due)| match due {
+            Due::Ends => Some(OverrideEvent::Replaced(subject)),
+            Due::Resets => Some(OverrideEvent::DeadlineReached(subject)),
+            Due::StopsResetting => None,
         }));
         let peers: Vec<MemberId> = self.connected.difference(&self.unsupported).copied().collect();
         if !peers.is_empty() && self.exchanged_at.is_none_or(|at| now.duration_since(at) >= EXCHANGE_EVERY) {

@@ -85,6 +85,12 @@ fn deadlines_fire_once_and_on_time_for_late_receivers() {
         assert_eq!(one.overdue(at(5), service(53)), []);
         assert_eq!(one.poll_due(at(5)), [(backend(), Due::Resets)]);
         assert_eq!(one.poll_due(at(6)), []);
+        assert_eq!(
+            (one.overdue(at(7), service(80)), one.overdue(at(8), service(80))),
+            (vec![address], vec![]),
+            "a peer may end the drain sooner, and give the backend connections"
+        );
+        assert_eq!(one.poll_due(at(8)), [(backend(), Due::StopsResetting)]);
         assert_eq!((value(one, at(9)), value(one, at(10))), (Some(OverrideValue::Drain), None));
         assert_eq!(one.overdue(at(10), service(80)), []);
         assert_eq!(one.poll_due(at(11)), [(backend(), Due::Ends)]);

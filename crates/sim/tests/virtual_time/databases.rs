@@ -8,6 +8,7 @@ use phalanx_sim::databases::scenario::Change::{
 };
 use phalanx_sim::databases::scenario::{Change, Database, Filter, STARTED, Scenario, Timers};
 use phalanx_sim::databases::{Planted, Report, run};
+use phalanx_testkit::seeds;
 
 const PRIMARY_ONLY: Database = Database::Roles { is_single: false, is_manual: false };
 const SINGLE_PRIMARY: Database = Database::Roles { is_single: true, is_manual: false };
@@ -127,7 +128,7 @@ fn random_scenarios_pass_all_checkers() {
     let violations = |seed| {
         run(&Scenario::from_seed(seed), None, false).violations.into_iter().map(move |one| (seed, one))
     };
-    let found: Vec<_> = (0..200).flat_map(violations).collect();
+    let found: Vec<_> = seeds(0..5000).flat_map(violations).collect();
     assert!(found.is_empty(), "{found:#?}");
 }
 

@@ -126,7 +126,7 @@ pub(crate) fn overdue(now: Instant, service: &ServiceSpec, overrides: &Overrides
         methods.iter().map(move |method| BackendId::new(address, *method, port.unwrap_or(service.gue_port)))
     };
     let is_due = |member: MemberId| {
-        overrides.get(now, &Subject::Member(member.0)).and_then(|set| set.resets).is_some_and(|at| at <= now)
+        overrides.get(now, &Subject::Member(member.0)).is_some_and(|set| set.is_resetting(now))
     };
     let of_members = service.backends.iter().filter(|server| server.member.is_some_and(is_due));
     overrides

@@ -20,10 +20,10 @@ fn failed_backend_is_drained_once_a_sibling_has_outlived_it() {
         ("it starts a little later than its spare", "rs", "x. x. .. ..", "www0", ".."),
         ("an idle spare fails", "rs", ".. .. .x .x .x .x", "000000", ".."),
         (
-            "a spare would return before the one in use",
+            "a spare that would displace the next one needs a second round of votes",
             "rss",
             "... ... .x. .x. .x. xx. xx. xx. ...",
-            "000000022",
+            "0000000w2",
             "ff.",
         ),
         ("a later spare is not needed", "rss", "... ... ..x ..x ..x x.x x.x x.x", "00000001", "f.."),

@@ -5,8 +5,8 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use phalanx::lab::fault_injection::{LinkFault, v4_addresses};
 use phalanx_integration::{FLOWS, SOON, Site, answers, udp_answers, until};
+use phalanx_lab::fault_injection::{LinkFault, v4_addresses};
 
 const PORT: u16 = 5432;
 const QUICK: &str = "interval = \"200ms\"\nrise = 1\nfall = 1";
@@ -62,6 +62,14 @@ fn is_refused(site: &Site) -> bool {
     site.world.client.connect(site.vip(PORT), SOON).is_err_and(|error| {
         error.downcast_ref().map(std::io::Error::kind) == Some(ErrorKind::ConnectionRefused)
     })
+}
+
+/// Returns true if a SYN gets neither a SYN-ACK nor a reset.
+fn waits(site: &Site) -> bool {
+    site.world
+        .client
+        .connect(site.vip(PORT), Duration::from_millis(300))
+        .is_err_and(|error| error.downcast_ref().map(std::io::Error::kind) == Some(ErrorKind::TimedOut))
 }
 
 fn warnings(site: &Site) -> String {
@@ -222,10 +230,11 @@ fn returning_primary_stays_drained_until_it_is_undrained() {
 
         set_primary(&site, 0, false);
         until_all(&site, "refuses", true);
+        set_primary(&site, 1, true);
         until("the failed primary is drained", || {
             site.ids().all(|member| site.backend_status(member, 0, 0)["drain"] == stays_drained)
         });
-        (0..2).for_each(|backend| set_primary(&site, backend, true));
+        set_primary(&site, 0, true);
         until_health(&site, ["healthy"; 2]);
         assert_eq!(
             answers(&site.connect(PORT)) == [Some(1); FLOWS],
@@ -238,6 +247,45 @@ fn returning_primary_stays_drained_until_it_is_undrained() {
         assert!(answers(&site.connect(PORT)).contains(&Some(0)));
         assert!(!warnings(&site).contains("phalanx undrain tcp"));
     }
+}
+
+#[test]
+fn second_primary_is_reported_and_with_single_primary_gets_no_connection() {
+    let mut site = site(2, false);
+    site.start(&services(&site, "primary_only = true", "", QUICK));
+    until_health(&site, ["healthy", "unhealthy"]);
+    let is_reported = |site: &Site| site.problem_codes().contains("several_primaries");
+    assert!(!is_reported(&site));
+    set_primary(&site, 1, true);
+    until("the second primary is reported", || is_reported(&site));
+    assert!(answers(&site.connect(PORT)).contains(&Some(1)), "negative control");
+
+    let single = services(&site, "single_primary = true", "", QUICK);
+    site.ids().for_each(|member| site.reload(member, &single));
+    until("connections wait", || waits(&site));
+    assert!((0..8).all(|_| waits(&site)));
+    set_primary(&site, 0, false);
+    until_health(&site, ["unhealthy", "healthy"]);
+    assert_eq!(answers(&site.connect(PORT)), [Some(1); FLOWS]);
+    until("the problem has ended", || !is_reported(&site));
+}
+
+#[test]
+fn fault_of_all_backends_drains_none() {
+    let mut site = site(2, false);
+    set_primary(&site, 1, true);
+    // After the fault, a backend has `rise` + `fall` intervals to follow its sibling.
+    let check = "interval = \"500ms\"\nrise = 2\nfall = 2\non_recovery = \"manual\"";
+    site.start(&services(&site, "all_down = \"refuse\"", "", check));
+    until_health(&site, ["healthy"; 2]);
+    (0..2).for_each(|backend| set_primary(&site, backend, false));
+    until_all(&site, "refuses", true);
+    // The members vote five times per second.
+    std::thread::sleep(Duration::from_secs(2));
+    (0..2).for_each(|backend| set_primary(&site, backend, true));
+    until_health(&site, ["healthy"; 2]);
+    let answers = answers(&site.connect(PORT));
+    assert!(answers.contains(&Some(0)) && answers.contains(&Some(1)), "{answers:?}");
 }
 
 #[test]

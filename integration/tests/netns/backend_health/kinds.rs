@@ -4,8 +4,8 @@ use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::process::Command;
 
-use phalanx::lab::netns::Netns;
 use phalanx_integration::{Site, stdout_of};
+use phalanx_lab::netns::Netns;
 
 /// The MD5 digest of a million times `a`, which is a published test vector.
 const MILLION_A: &str = "7707d6ae4e027c70eea2a935c2296f21";

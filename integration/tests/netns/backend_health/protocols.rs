@@ -6,8 +6,8 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use phalanx::lab::network::Host;
 use phalanx_integration::{KillOnDrop, Site, program, stdout_of, until};
+use phalanx_lab::network::Host;
 
 /// A service, and the reason why its second backend fails. The first one passes.
 struct Case {

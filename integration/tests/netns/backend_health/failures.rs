@@ -252,7 +252,8 @@ fn returning_primary_stays_drained_until_it_is_undrained() {
 #[test]
 fn second_primary_is_reported_and_with_single_primary_gets_no_connection() {
     let mut site = site(2, false);
-    site.start(&services(&site, "primary_only = true", "", QUICK));
+    let text = services(&site, "primary_only = true", "", QUICK);
+    site.start(&text);
     until_health(&site, ["healthy", "unhealthy"]);
     let is_reported = |site: &Site| site.problem_codes().contains("several_primaries");
     assert!(!is_reported(&site));
@@ -260,7 +261,8 @@ fn second_primary_is_reported_and_with_single_primary_gets_no_connection() {
     until("the second primary is reported", || is_reported(&site));
     assert!(answers(&site.connect(PORT)).contains(&Some(1)), "negative control");
 
-    let single = services(&site, "single_primary = true", "", QUICK);
+    // Only the TCP service can have this setting.
+    let single = text.replacen("primary_only", "single_primary", 1);
     site.ids().for_each(|member| site.reload(member, &single));
     until("connections wait", || waits(&site));
     assert!((0..8).all(|_| waits(&site)));

@@ -102,7 +102,7 @@ codes! {
         "Mend that member's path to the backend, or run `phalanx drain` for the backend to fail over";
     /// See [databases](../operate/failed-backends.md#databases).
     SeveralPrimaries = "several_primaries" Critical
-        "Several backends of a service with `primary_only` have passed the check for 5 s. All get connections, or with `single_primary` none gets new ones"
+        "Several backends of a service with `primary_only` have been healthy for 5 s. All get connections. With `single_primary`, new connections wait instead, also for a former primary that hangs"
         "Stop, demote or drain the false primary";
     /// See [failed backends](../operate/failed-backends.md).
     ServiceFailsOpen = "service_fails_open" Critical

@@ -37,12 +37,17 @@ impl SiteState<'_> {
                 && backend.effective_weight() > 0
                 && self.health.is_usable(service.key(), service.backend_id(backend))
         };
+        let is_withheld = |backend| self.health.is_withheld(service.key(), service.backend_id(backend));
         if self.is_drained {
             Some("this site is drained")
         } else if !service.is_at(self.site) {
             Some("this site does not have the service")
         } else if backends == BackendCondition::Required && !service.backends.iter().any(serves) {
             Some("no regular backend of this site is healthy and undrained")
+        } else if backends == BackendCondition::Required
+            && service.backends.iter().filter(|backend| serves(backend)).all(is_withheld)
+        {
+            Some("new connections wait until the service has one writer")
         } else {
             None
         }

@@ -2,7 +2,7 @@
 
 use phalanx_admin::{Done, Order, Refusal};
 use phalanx_config::counted;
-use phalanx_control::overrides::{OverrideRequest, OverrideValue, ReplacedWeight, Subject, operator};
+use phalanx_control::overrides::{Cause, OverrideRequest, OverrideValue, ReplacedWeight, Subject, operator};
 use phalanx_flow::MemberId;
 use phalanx_status::named;
 
@@ -76,8 +76,26 @@ impl Actions<'_> {
                 None => format!("{name}: no override was set; its configuration applies{file}"),
             });
         }
+        let warnings = subjects.iter().filter_map(|subject| self.warn_of_return(subject)).collect();
         let requests = subjects.into_iter().filter_map(|subject| self.clearing(order, subject)).collect();
-        Ok((requests, Done { done: results.join("; "), ..Done::default() }))
+        Ok((requests, Done { done: results.join("; "), warnings, ..Done::default() }))
+    }
+
+    /// Returns a warning if `subject` was drained for a failure that still lasts. Nothing then stops its return beside its substitute.
+    fn warn_of_return(&self, subject: &Subject) -> Option<String> {
+        let Subject::Backend(key, backend) = subject else { return None };
+        let overrides = self.exchange.overrides();
+        overrides.get(self.now, subject).filter(|set| set.cause() == Some(Cause::Failure))?;
+        let service = self.effective.services.iter().find(|service| service.key() == *key)?;
+        let spec = service.backends.iter().find(|one| one.key() == *backend)?;
+        self.health.is_unhealthy(*key, service.backend_id(spec)).then(|| {
+            format!(
+                "{} is still unhealthy, and takes new connections as soon as it passes its check, while open ones stay on its \
+                 substitute; if that would make a second writer, run `phalanx drain {} {backend}`",
+                overrides.describe(subject),
+                service.name
+            )
+        })
     }
 
     /// Returns the member whose own server `subject` is, if that member is drained.

@@ -89,8 +89,15 @@ pub enum Output {
 /// A critical problem.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Finding {
-    /// These backends of a service with `primary_only` all pass their checks.
-    SeveralPrimaries(ServiceKey, Vec<BackendKey>),
+    /// Several backends of a service with `primary_only` are healthy.
+    SeveralPrimaries {
+        /// The service.
+        service: ServiceKey,
+        /// The healthy backends.
+        backends: Vec<BackendKey>,
+        /// None of them gets new connections, because of `single_primary`.
+        clients_wait: bool,
+    },
     /// This member ignores a service's new connections, because a peer does not confirm that a backend has failed.
     FailoverBlocked {
         /// The backend that fails this member's checks.
@@ -147,14 +154,7 @@ impl Verdicts {
     /// Returns the critical problems at present.
     pub fn findings(&self, now: Instant) -> Vec<Finding> {
         let mut findings = self.blocked_failovers(now);
-        for (service, backends) in
-            self.primaries.lasting(now, &self.services.served, &self.health, &self.checks)
-        {
-            findings.push(Finding::SeveralPrimaries(
-                service,
-                backends.iter().map(|backend| backend.key()).collect(),
-            ));
-        }
+        findings.extend(self.primaries.findings(now, &self.services.served, &self.health, &self.checks));
         findings.extend(self.provisional.disputed().map(Finding::FailoverDisputed));
         findings
     }

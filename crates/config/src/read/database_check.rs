@@ -5,7 +5,7 @@ use toml::de::DeValue;
 use crate::error::ConfigErrorKind as Kind;
 use crate::syntax::toml_reader::{At, Section};
 use crate::syntax::values::{self, Read};
-use crate::{DatabaseRole, Protocol, ServiceSpec};
+use crate::{AllDown, DatabaseRole, HealthKind, Protocol, ServiceSpec};
 
 /// The longest name that MariaDB accepts for a user. The other limits are lower.
 const MAX_BYTES: usize = 128;
@@ -38,6 +38,17 @@ pub(crate) fn single_primary(section: &mut Section<'_, '_>, service: &ServiceSpe
         let message =
             "only a check of every backend can tell which server is the primary: add [service.health]";
         section.fail(line, KEY, Kind::Conflict, message);
+    }
+    if service.all_down == AllDown::Use {
+        let message = "while no server is the primary, clients reach the replicas: set all_down = \"refuse\"";
+        section.warn(line, KEY, message);
+    }
+    let ignores_roles =
+        |kind| matches!(kind, &HealthKind::Tcp | &HealthKind::Mysql { .. } | &HealthKind::Postgres { .. });
+    if service.health.as_ref().is_some_and(|check| ignores_roles(&check.kind)) {
+        let message = "this check cannot tell a primary from a replica, so new connections wait while two servers accept it: \
+            use a check that only the primary passes";
+        section.warn(line, KEY, message);
     }
     true
 }

@@ -295,6 +295,27 @@ fn single_primary_implies_primary_only() {
 }
 
 #[test]
+fn single_primary_warns_of_failing_open_and_of_a_check_without_roles() {
+    for (all_down, kind, expected) in [
+        ("refuse", "http", None),
+        ("use", "http", Some("set all_down")),
+        ("refuse", "tcp", Some("cannot tell a primary")),
+        ("refuse", "postgres", Some("cannot tell a primary")),
+    ] {
+        let lines =
+            format!("single_primary = true\nall_down = \"{all_down}\"\nhealth = {{ kind = \"{kind}\" }}");
+        let warnings = good(&file(&[&lines])).warnings;
+        let found: Vec<String> = warnings
+            .iter()
+            .map(ToString::to_string)
+            .filter(|warning| warning.contains("single_primary"))
+            .collect();
+        assert_eq!(found.len(), usize::from(expected.is_some()), "{lines}: {found:?}");
+        assert!(found.iter().zip(expected).all(|(warning, words)| warning.contains(words)), "{found:?}");
+    }
+}
+
+#[test]
 fn single_primary_is_refused_where_it_cannot_work() {
     const CHECK: &str = "health = { kind = \"tcp\", port = 80 }";
     let own_check = format!("backend = [{{ address = \"10.0.2.21\", {CHECK} }}]");

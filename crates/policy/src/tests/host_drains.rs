@@ -43,6 +43,24 @@ fn first_host() -> Order {
 }
 
 #[test]
+fn undrain_warns_of_a_failed_backend_that_is_still_unhealthy() {
+    for (backends, author, warns) in [
+        ("x.", Cause::Failure.author(), true),
+        ("..", Cause::Failure.author(), false),
+        ("x.", "alice", false),
+    ] {
+        let mut cluster = Cluster::new(backends, ".");
+        cluster.set(OverrideValue::Drain, author);
+        let (requests, done) = cluster.actions().prepare_undrain(&first_backend()).unwrap();
+        assert_eq!(
+            (requests.len(), done.warnings.concat().contains("second writer")),
+            (1, warns),
+            "{backends} {author}"
+        );
+    }
+}
+
+#[test]
 fn failed_backend_stays_drained_through_any_drain_of_its_host() {
     for author in [Cause::Failure.author(), Cause::Failure.provisional_author()] {
         for order in [

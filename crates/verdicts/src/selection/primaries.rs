@@ -8,7 +8,7 @@ use phalanx_flow::BackendId;
 use phalanx_forwarder::ServiceKey;
 
 use crate::checks::Latest;
-use crate::{Checks, Health, HealthTable};
+use crate::{Checks, Finding, Health, HealthTable};
 
 /// In a switchover, the old and the new primary are both healthy for less than this time.
 const OVERLAP: Duration = Duration::from_secs(5);
@@ -28,27 +28,32 @@ impl Primaries {
             .collect();
     }
 
-    /// Returns the services that have had several primaries for [`OVERLAP`], each with those backends.
-    pub(crate) fn lasting<'a>(
+    /// Returns a finding for each service that has had several primaries for [`OVERLAP`].
+    pub(crate) fn findings(
         &self,
         now: Instant,
-        services: &'a [ServiceSpec],
+        services: &[ServiceSpec],
         health: &HealthTable,
         checks: &Checks,
-    ) -> Vec<(ServiceKey, Vec<&'a BackendSpec>)> {
+    ) -> Vec<Finding> {
         let mut found = Vec::new();
         for (key, since) in self.0.iter().filter(|(_, since)| now >= **since + OVERLAP) {
             let Some(service) = services.iter().find(|service| service.key() == *key) else { continue };
-            // A former primary that hangs stays healthy until its checks have timed out.
-            let still_passes = |backend: &&BackendSpec| {
+            let clients_wait = service.single_primary
+                && primaries(service, health)
+                    .all(|backend| health.is_withheld(*key, service.backend_id(backend)));
+            // A former primary that hangs stays healthy until its checks have timed out. It takes no writes, so it matters
+            // only if clients wait for it.
+            let counts = |backend: &&BackendSpec| {
                 let id = service.backend_id(backend);
                 let own = checks.own_result(*key, id);
-                checks.confirms(*key, id, Health::Healthy)
-                    && own.is_none_or(|check| check.last_success_at.is_some_and(|began| began >= *since))
+                clients_wait
+                    || checks.confirms(*key, id, Health::Healthy)
+                        && own.is_none_or(|check| check.last_success_at.is_some_and(|began| began >= *since))
             };
-            let passing: Vec<&BackendSpec> = primaries(service, health).filter(still_passes).collect();
-            if passing.len() > 1 {
-                found.push((*key, passing));
+            let backends: Vec<_> = primaries(service, health).filter(counts).map(BackendSpec::key).collect();
+            if backends.len() > 1 {
+                found.push(Finding::SeveralPrimaries { service: *key, backends, clients_wait });
             }
         }
         found

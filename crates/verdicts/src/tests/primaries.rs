@@ -30,20 +30,28 @@ fn single_primary_uses_a_backend_only_while_no_other_may_be_the_primary() {
 }
 
 #[test]
-fn two_primaries_are_reported_once_both_have_kept_passing_for_five_seconds() {
-    for (results, is_reported) in [
-        (".x .. .. .. .. .. .. ..", true),
-        (".x .. .. .. .. .. ..", false),
-        (".x .. .. .. .. .. .. x.", false),
-        (".x _. _. _. _. _. _. _.", false),
+fn two_primaries_are_reported_after_five_seconds_if_both_pass_or_clients_wait() {
+    for (results, is_single, is_reported) in [
+        (".x .. .. .. .. .. .. ..", false, true),
+        (".x .. .. .. .. .. .. ..", true, true),
+        (".x .. .. .. .. .. ..", false, false),
+        (".x .. .. .. .. .. .. x.", false, false),
+        (".x .. .. .. .. .. .. x.", true, false),
+        // The old primary hangs.
+        (".x _. _. _. _. _. _. _.", false, false),
+        (".x _. _. _. _. _. _. _.", true, true),
     ] {
-        let mut member = database(false);
+        let mut member = database(is_single);
         member.run(results);
-        let several = Finding::SeveralPrimaries(member.service.key(), vec![backend(0), backend(1)]);
+        let several = Finding::SeveralPrimaries {
+            service: member.service.key(),
+            backends: vec![backend(0), backend(1)],
+            clients_wait: is_single,
+        };
         assert_eq!(
             member.verdicts.findings(member.now),
             Vec::from_iter(is_reported.then_some(several)),
-            "{results}"
+            "{results} {is_single}"
         );
     }
 }

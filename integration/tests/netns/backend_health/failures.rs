@@ -266,6 +266,9 @@ fn second_primary_is_reported_and_with_single_primary_gets_no_connection() {
     site.ids().for_each(|member| site.reload(member, &single));
     until("connections wait", || waits(&site));
     assert!((0..8).all(|_| waits(&site)));
+    let status = |name: &str| site.get(1, &format!("/healthz/services/{name}")).expect("a reply").0;
+    assert_eq!(["tcp", "udp"].map(status), [503, 200]);
+    until("the problem names the wait", || warnings(&site).contains("so new connections wait"));
     set_primary(&site, 0, false);
     until_health(&site, ["unhealthy", "healthy"]);
     assert_eq!(answers(&site.connect(PORT)), [Some(1); FLOWS]);

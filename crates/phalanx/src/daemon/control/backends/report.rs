@@ -169,12 +169,13 @@ impl Report {
 
 fn describe(finding: Finding, names: &Overrides) -> Condition {
     match finding {
-        Finding::SeveralPrimaries(key, backends) => {
+        Finding::SeveralPrimaries { service: key, backends, clients_wait } => {
             let service = names.service_name(key);
             let backends = backends.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
+            let effect = if clients_wait { "new connections wait" } else { "all of them get connections" };
             let detail = format!(
-                "backends {backends} of service {service} pass the check for its primary at the same time; stop, demote or \
-                 drain the false primary"
+                "backends {backends} of service {service} are healthy by the check for its primary, so {effect}; stop, demote \
+                 or drain the false primary"
             );
             let about = (Code::SeveralPrimaries, phalanx_status::Subject::service(service));
             condition!(about, Severity::Warning, "several primaries", detail, %service, %backends)

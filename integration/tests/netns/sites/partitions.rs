@@ -68,7 +68,7 @@ fn problems(site: &Site, id: u32) -> String {
     text(&site.phalanx(id, &["problems"]).stdout)
 }
 
-/// Partitions a primary in the first site from a spare in the second, until each side has drained the other's server.
+/// Partitions a primary in the first site from a spare in the second, until the spare's side has drained the primary.
 fn partitioned_database(owner_site: &str) -> (Site, Vec<KillOnDrop>) {
     let mut site = Site::builder(2).build();
     let decapsulators = site
@@ -90,7 +90,9 @@ fn partitioned_database(owner_site: &str) -> (Site, Vec<KillOnDrop>) {
     until_connected(&site);
     site.ids().for_each(|id| site.until_health(id, 0, ["healthy"; 2]));
     set_link(&site, [1, 2], false);
-    until("each side drains the other's server", || drained(&site) == json!([[false, true], [true, false]]));
+    site.until_health(1, 0, ["healthy", "unhealthy"]);
+    // The primary's side does not need the spare, and so does not drain it.
+    until("the spare's side drains the primary", || drained(&site) == json!([[false, false], [true, false]]));
     until("each side has lost the other", || {
         site.ids().all(|id| site.ask(id, "/v1/members")["lost"][0].is_object())
     });
@@ -109,7 +111,7 @@ fn healed_partition_leaves_no_healthy_backend_drained() {
         assert_eq!(site.backend_status(2, 0, 0)["overridden"]["author"], "on_recovery");
         let connections = site.connect(PORT);
         set_link(&site, [1, 2], true);
-        until("both drains end", || drained(&site) == json!([[false, false], [false, false]]));
+        until("the drain ends", || drained(&site) == json!([[false, false], [false, false]]));
         assert_eq!(answers(&connections), [Some(0); FLOWS], "{owner_site}");
         assert_eq!(answers(&site.connect(PORT)), [Some(0); FLOWS], "{owner_site}");
         assert!(!site.log(1).contains("spare backends in use") && !site.log(1).contains("no usable backend"));

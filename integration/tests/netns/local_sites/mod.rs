@@ -288,9 +288,12 @@ fn healed_cut_returns_the_unreplaced_remote_backends_of_one_sites_service() {
     }
     let drained = || sites.daemons.ask(1, "/v1/status")["overrides"].as_array().map(Vec::len);
     sites.cut();
-    eventually("both remote backends are drained", || drained() == Some(2));
+    sites.daemons.until_health(1, 0, ["healthy", "unhealthy"]);
+    eventually("the remote primary is drained, but not the idle spare", || {
+        drained() == Some(1) && sites.daemons.backend_status(1, 1, 1)["drain"] == true
+    });
     sites.heal();
-    eventually("the drains are cleared", || drained() == Some(0));
+    eventually("the drain is cleared", || drained() == Some(0));
     sites.open(1, "10.1.0.100:81", 'b');
 }
 

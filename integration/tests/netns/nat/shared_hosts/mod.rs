@@ -253,9 +253,8 @@ fn connections_survive_the_daemon_beside_their_server() {
     assert_alive(&connections, 100, "the member is gone");
 }
 
-/// The member that chooses the spare hands each SYN on to its peer, for which the primary works.
 #[test]
-fn failover_of_one_member_alone_is_disputed() {
+fn member_whose_checks_alone_fail_steps_aside_and_never_uses_the_spare() {
     let mut site = Machines::new(2);
     let _servers = site.serve();
     let health =
@@ -264,11 +263,18 @@ fn failover_of_one_member_alone_is_disputed() {
     site.start(&both[..both.rfind("[[service]]").expect("the service for IPv6")]);
     let rule = "type filter hook input priority 0; ip saddr 10.0.1.12 tcp dport 5432 reject with tcp reset;";
     nft(site.host(1), &format!("table ip checks {{ chain c {{ {rule} }}; }}"));
-    until("a client reaches the spare", || {
-        Connection::connect(&site.network.client, vip(Family::V4)).0.backend == server(Family::V4, 2)
-    });
+    let until_reaching_only_the_primary = |what: &str, has_stepped_aside: bool| {
+        until(what, || {
+            let backend = Connection::connect(&site.network.client, vip(Family::V4)).0.backend;
+            assert_eq!(backend, server(Family::V4, 1));
+            site.daemons.problem_codes().contains("backends_unreachable") == has_stepped_aside
+        });
+    };
+    until_reaching_only_the_primary("the member steps aside", true);
     nft(site.host(1), "delete table ip checks");
-    until("the failover is disputed", || site.daemons.problem_codes().contains("failover_disputed"));
+    until_reaching_only_the_primary("the member returns", false);
+    assert_eq!(site.daemons.backend_status(2, 0, 0)["drain"], false);
+    assert!(!site.daemons.problem_codes().contains("failover_disputed"));
 }
 
 #[test]

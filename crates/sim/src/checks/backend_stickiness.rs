@@ -51,6 +51,8 @@ pub struct Sticky {
     apart: Option<(Duration, Duration)>,
     /// For each misrouted packet in flight, whether an owner or backup was reachable when it was forwarded.
     misrouted_in_flight: BTreeMap<PacketId, bool>,
+    /// The backends that a member has failed to reach, each with the latest sample of that.
+    unreached_at: BTreeMap<usize, Duration>,
 }
 
 /// The flow, `life`, sequence number and path of a packet.
@@ -301,6 +303,7 @@ impl Checker for Sticky {
     }
 
     fn on_sample(&mut self, world: &World, _: &mut Findings) {
+        self.unreached_at.extend(unreached(world).map(|backend| (backend, world.now)));
         // `all_linked` is expensive, and can be false only during a fault.
         if world.has_active_fault() && !world.all_linked() {
             let since =
@@ -322,6 +325,17 @@ impl Checker for Sticky {
         let flow = &world.flows[packet.flow];
         // A retransmitted SYN may reach two backends. The client uses the first reply.
         if flow.established.is_none() && flow.asked.len() > 1 && flow.asked.contains(&backend) {
+            return findings.excused.push(packet.flow);
+        }
+        // A member moves the UDP flows of a backend that fails its own checks, without a vote.
+        let was_unreached = |own: usize| {
+            unreached(world).any(|other| other == own)
+                || self
+                    .unreached_at
+                    .get(&own)
+                    .is_some_and(|at| *at + Duration::from_secs(1) >= flow.forwarded)
+        };
+        if flow.key.protocol != TCP && flow.backend.is_some_and(was_unreached) {
             return findings.excused.push(packet.flow);
         }
         let excused = self.lost.get(packet.flow).and_then(Option::as_ref).is_some_and(|loss| {
@@ -368,4 +382,9 @@ impl Checker for Sticky {
             packet.flow, flow.key, flow.backend, packet.kind, flow.forwarded
         ));
     }
+}
+
+/// Iterates over the backends to which some member's own path is broken.
+fn unreached(world: &World) -> impl Iterator<Item = usize> {
+    world.nodes.iter().flat_map(|node| node.unreachable.iter().copied())
 }

@@ -155,6 +155,7 @@ impl World {
             stalls: 0,
             keeps_forwarding: false,
             is_unplugged: false,
+            checks: crate::surroundings::Checks::Pass,
             gateway_fault: None,
             group: 0,
             slow: Duration::ZERO,

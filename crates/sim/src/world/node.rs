@@ -26,6 +26,7 @@ use super::coordination::Coordination;
 use super::event::Event;
 use crate::forwarder::SimForwarder;
 use crate::settings::Settings;
+use crate::surroundings::Checks;
 
 /// Far fewer records than the daemon reads in one turn, so that scans of the simulator's small tables take several.
 const SCAN_SLICE: usize = 24;
@@ -123,7 +124,9 @@ pub struct Node {
     /// The dead backends whose failure has reached this member's checks.
     pub(super) noticed_dead: BTreeSet<usize>,
     /// The backends to which this member's path is broken.
-    pub(super) unreachable: BTreeSet<usize>,
+    pub(crate) unreachable: BTreeSet<usize>,
+    /// What becomes of its checks of working backends.
+    pub(super) checks: Checks,
     /// The backends that the other members' configurations have and this one lacks.
     pub(super) lacks: Range<usize>,
     pub(super) leaving: bool,
@@ -160,12 +163,15 @@ impl Node {
         self.process.as_ref().is_some_and(|process| process.backends.unhealthy().contains(&backend))
     }
 
-    /// Returns what this member's check of a backend gets, unless the surroundings interfere.
+    /// Returns what this member's check of a backend gets.
     pub(super) fn check_outcome(&self, backend: usize) -> Outcome {
-        if self.noticed_dead.contains(&backend) || self.unreachable.contains(&backend) {
-            Outcome::Silent
-        } else {
-            Outcome::Passed
+        let is_silent =
+            self.is_unplugged || self.noticed_dead.contains(&backend) || self.unreachable.contains(&backend);
+        match self.checks {
+            _ if is_silent => Outcome::Silent,
+            Checks::Dropped => Outcome::Silent,
+            Checks::Fail => Outcome::Rejected,
+            Checks::Pass => Outcome::Passed,
         }
     }
 

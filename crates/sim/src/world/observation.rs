@@ -26,7 +26,6 @@ const LIMITED_PING_EVERY: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub(super) struct Surroundings {
     pings: Pings,
-    pub(super) checks: Checks,
     next_limited_ping: Duration,
 }
 
@@ -87,7 +86,7 @@ impl World {
     pub(super) fn change_surroundings(&mut self, change: SurroundingChange) {
         match change {
             SurroundingChange::Pings(pings) => self.surroundings.pings = pings,
-            SurroundingChange::Checks(checks) => self.surroundings.checks = checks,
+            SurroundingChange::Checks(checks) => self.nodes.iter_mut().for_each(|node| node.checks = checks),
             SurroundingChange::Gateway(node, fault) => self.nodes[node].gateway_fault = fault,
         }
     }
@@ -96,14 +95,9 @@ impl World {
     pub(super) fn check_backends(&mut self, at: usize) {
         let node = &mut self.nodes[at];
         let clock = node.clock(self.epoch, self.now);
-        let outcome = |backend: usize| match (node.check_outcome(backend), self.surroundings.checks) {
-            _ if node.is_unplugged => Outcome::Silent,
-            (Outcome::Silent, _) | (_, Checks::Dropped) => Outcome::Silent,
-            (_, Checks::Fail) => Outcome::Rejected,
-            (outcome, Checks::Pass) => outcome,
-        };
         let checked = (0..self.backends.len()).filter(|backend| !self.backends[*backend].fails_checks);
-        let outcomes: Vec<(usize, Outcome)> = checked.map(|backend| (backend, outcome(backend))).collect();
+        let outcomes: Vec<(usize, Outcome)> =
+            checked.map(|backend| (backend, node.check_outcome(backend))).collect();
         let Some(process) = node.process.as_mut() else { return };
         if clock < process.observer.checked_at + CHECK_INTERVAL {
             return;
@@ -179,7 +173,7 @@ impl World {
         };
 
         let core = process.control.observed();
-        if fault == Some(Fault::FailingChecksIsolate) && self.surroundings.checks != Checks::Pass {
+        if fault == Some(Fault::FailingChecksIsolate) && node.checks != Checks::Pass {
             let silences = Silences { checks: core.misses_members, ..Silences::default() };
             return Some(Contact { misses_members: core.misses_members, silences, ..Contact::default() });
         }

@@ -212,6 +212,10 @@ impl World {
             }
         }
         self.run_for(if self.settings.pauses { self.settings.idle * 2 } else { REST });
+        if self.settings.coordination {
+            // The last change may be a backend's failure, whose silent clients are probed for this long.
+            self.run_for(Duration::from_secs(3));
+        }
         self.check(|checker, world, findings| checker.on_settled(world, findings));
         self.end_traffic();
         let end = self.now + self.settings.idle * FORGOTTEN_AFTER;

@@ -11,7 +11,7 @@ fn options() -> Options {
 
 #[test]
 fn members_decide_together_and_pass_all_checkers() {
-    assert_no_violations(0..20, options());
+    assert_no_violations(0..300, options());
 }
 
 #[test]
@@ -33,6 +33,7 @@ fn in_surroundings() -> Options {
 #[test]
 fn members_judge_themselves_rightly_in_unusual_surroundings() {
     assert_no_violations(0..60, in_surroundings());
+    assert_no_violations(0..60, Options { surroundings: true, ..Options::default() });
 }
 
 #[test]

@@ -7,6 +7,7 @@
 //! Members use the [`forwarder()`] of the run, unless a test names one.
 
 pub mod bgp_router;
+pub mod builder;
 mod bulk_transfer;
 pub mod clients;
 mod command;

@@ -1,5 +1,4 @@
-//! Hosts and cables, and the network of the tests with NAT, a floating IP or the manual's recipes. Each of its interfaces has
-//! an IPv4 and an IPv6 address.
+//! The network of the tests with NAT, a floating IP or the manual's recipes. Each interface has an IPv4 and an IPv6 address.
 //!
 //! ```text
 //!            subnet 0          subnet 1     eth0         eth1    subnet 2
@@ -9,20 +8,18 @@
 //! ```
 
 use std::net::{IpAddr, Ipv6Addr};
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use phalanx_forwarder::ForwarderKind;
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::{
-    Address, BpfInstruction, LoadedProgram, Tcx, TcxLink, Veth, prepare_xdp_peer, switch_offloads_off,
-};
+use phalanx_netlink::{BpfInstruction, LoadedProgram, Tcx, TcxLink, switch_offloads_off};
 
+use crate::builder::{self, MTU, add_address, bridge, cable, host, prepare_for_xdp};
 use crate::{forwarder, ip};
 
 /// The MTU between the members leaves room for hand-offs.
 const FRONT_MTU: u32 = 1600;
-const MTU: u32 = 1500;
 
 /// The addresses of one family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -117,8 +114,8 @@ impl Network {
         let [client, near, far, switch] = ["client", "near", "far", "switch"].map(|name| host(name, false));
         let [router, inner_router] = ["router", "inner"].map(|name| host(name, true));
         let members: Vec<_> = (1..=members).map(|id| Arc::new(host(&format!("member{id}"), true))).collect();
-        ip(&switch, "link add subnet1 up type bridge mcast_snooping 0");
-        ip(&switch, "link add subnet2 up type bridge mcast_snooping 0");
+        bridge((&switch, "subnet1"), None);
+        bridge((&switch, "subnet2"), None);
         let mut pass_programs = Vec::new();
         let mut plug = |netns: &Netns, interface: &str, subnet: u8, number: u8| {
             pass_programs.extend(plug(&switch, (netns, interface), subnet, number));
@@ -210,52 +207,13 @@ impl Network {
     }
 }
 
-/// Creates a host without interfaces.
-pub fn host(name: &str, forwards: bool) -> Netns {
-    let netns = Netns::new(name).expect("a namespace: these tests need root");
-    let forwards = if forwards { "1" } else { "0" };
-    let settings = [
-        ("net/ipv4/ip_forward", forwards),
-        ("net/ipv6/conf/all/forwarding", forwards),
-        ("net/ipv6/conf/default/accept_dad", "0"),
-        // The tests provoke many errors in a short time.
-        ("net/ipv4/icmp_ratelimit", "0"),
-        ("net/ipv6/icmp/ratelimit", "0"),
-    ];
-    netns.sysctl(&settings).unwrap();
-    netns
-}
-
 /// Connects an interface to a subnet of the switch. Returns the program that the port needs with XDP.
 fn plug(switch: &Netns, (netns, interface): (&Netns, &str), subnet: u8, number: u8) -> Option<OwnedFd> {
     let port = format!("port{subnet}-{number}");
-    cable((switch, &port), (netns, interface), if subnet == 1 { FRONT_MTU } else { MTU });
-    ip(switch, &format!("link set {port} master subnet{subnet}"));
+    let mtu = if subnet == 1 { FRONT_MTU } else { MTU };
+    builder::plug((switch, &format!("subnet{subnet}")), &port, (netns, interface), mtu);
     add_addresses(netns, interface, subnet, number);
     prepare_for_xdp((switch, &port), (netns, interface))
-}
-
-/// Returns the program that a switch port needs, if the forwarder is XDP.
-pub fn prepare_for_xdp(
-    (switch, port): (&Netns, &str),
-    (netns, interface): (&Netns, &str),
-) -> Option<OwnedFd> {
-    (forwarder() == ForwarderKind::Xdp).then(|| {
-        let index = switch.netlink().unwrap().link(port).unwrap().index;
-        switch.enter(|| prepare_xdp_peer(port)).unwrap().unwrap();
-        netns.enter(|| prepare_xdp_peer(interface)).unwrap().unwrap();
-        switch.enter(|| phalanx_forwarder_xdp::attach_pass(index)).unwrap().unwrap()
-    })
-}
-
-/// Joins two hosts by a veth pair with these names, and sets it up.
-pub fn cable(one: (&Netns, &str), other: (&Netns, &str), mtu: u32) {
-    let peer_netns = Some(other.0.as_fd());
-    let veth = Veth { name: one.1, peer: other.1, peer_netns, mtu: Some(mtu), mac: None, peer_mac: None };
-    one.0.netlink().unwrap().create_veth(&veth).unwrap();
-    for (netns, interface) in [one, other] {
-        ip(netns, &format!("link set {interface} up"));
-    }
 }
 
 /// Attaches a tc program that accepts every packet, in front of all others on `eth0`.
@@ -268,11 +226,7 @@ pub fn attach_accepting_program(host: &Netns) -> TcxLink {
 }
 
 fn add_addresses(netns: &Netns, interface: &str, subnet: u8, host: u8) {
-    let mut netlink = netns.netlink().unwrap();
-    let index = netlink.link(interface).unwrap().index;
     for family in FAMILIES {
-        netlink
-            .add_address(&Address { index, address: family.address(subnet, host), prefix: family.prefix() })
-            .unwrap();
+        add_address((netns, interface), family.address(subnet, host));
     }
 }

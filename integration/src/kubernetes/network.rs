@@ -8,13 +8,13 @@
 //! ```
 
 use std::net::{IpAddr, Ipv6Addr};
-use std::os::fd::AsFd as _;
 use std::sync::Arc;
 
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::{Route, Veth, switch_offloads_off};
+use phalanx_netlink::switch_offloads_off;
 
 use super::INITIAL_NODES;
+use crate::builder::{MTU, add_address, bridge, cable, host, plug};
 use crate::ip;
 
 /// The router's bridge, to which all hosts but the client and the remote node are attached.
@@ -58,10 +58,7 @@ impl Network {
         let router = Host::new("router", Self::lan_addresses(1), true);
         let hash_policy = ["net/ipv4/fib_multipath_hash_policy", "net/ipv6/fib_multipath_hash_policy"];
         router.netns.sysctl(&hash_policy.map(|path| (path, "1"))).unwrap();
-        ip(
-            &router.netns,
-            &format!("link add {LAN} address 02:00:00:00:00:01 up type bridge mcast_snooping 0"),
-        );
+        bridge((&router.netns, LAN), Some("02:00:00:00:00:01"));
         add_addresses(&router.netns, LAN, router.addresses());
 
         let uplink = |host| pair([203, 0, 113], [0x2001, 0xdb8, 0x113], host);
@@ -106,15 +103,11 @@ impl Network {
     pub fn add_second_lan(&self, indexes: &[usize]) -> Host {
         let addresses = |host| pair([198, 18, 1], [0x2001, 0xdb8, 0x181], host);
         let visitor = Host::new("visitor", addresses(100), false);
-        ip(&visitor.netns, "link add eth0 up type bridge mcast_snooping 0");
+        bridge((&visitor.netns, "eth0"), None);
         add_addresses(&visitor.netns, "eth0", visitor.addresses());
         for &index in indexes {
-            let (node, peer_netns) = (&self.nodes[index], Some(visitor.netns.as_fd()));
-            let veth =
-                Veth { name: "eth1", peer: &node.name, peer_netns, mtu: None, mac: None, peer_mac: None };
-            node.netns.netlink().unwrap().create_veth(&veth).unwrap();
-            ip(&visitor.netns, &format!("link set {} master eth0 up", node.name));
-            ip(&node.netns, "link set eth1 up");
+            let node = &self.nodes[index];
+            plug((&visitor.netns, "eth0"), &node.name, (&node.netns, "eth1"), MTU);
             add_addresses(&node.netns, "eth1", addresses(11 + index as u8));
         }
         visitor
@@ -133,26 +126,15 @@ impl Host {
     }
 
     fn new(name: &str, [v4, v6]: [IpAddr; 2], forwards: bool) -> Self {
-        let netns = Netns::new(name).expect("a namespace: these tests need root");
-        let forwards = if forwards { "1" } else { "0" };
-        let forwarding = ["net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"];
-        netns.sysctl(&forwarding.map(|path| (path, forwards))).unwrap();
-        netns.sysctl(&[("net/ipv6/conf/default/accept_dad", "0")]).unwrap();
-        Self { name: name.to_owned(), netns, v4, v6 }
+        Self { name: name.to_owned(), netns: host(name, forwards), v4, v6 }
     }
 
     /// Creates `eth0` with its addresses and default routes, and its peer on `upstream`.
     fn connect(&self, upstream: &Self, gateways: [IpAddr; 2]) {
-        let peer_netns = Some(upstream.netns.as_fd());
-        let veth = Veth { name: "eth0", peer: &self.name, peer_netns, mtu: None, mac: None, peer_mac: None };
-        let mut netlink = self.netns.netlink().unwrap();
-        netlink.create_veth(&veth).unwrap();
-        let index = netlink.link("eth0").unwrap().index;
-        netlink.set_up(index).unwrap();
-        ip(&upstream.netns, &format!("link set {} up", self.name));
+        cable((&self.netns, "eth0"), (&upstream.netns, &self.name), MTU);
         add_addresses(&self.netns, "eth0", self.addresses());
         for gateway in gateways {
-            netlink.add_route(&Route::default_via(index, gateway)).unwrap();
+            ip(&self.netns, &format!("route add default via {gateway}"));
         }
     }
 }
@@ -166,12 +148,8 @@ fn pair([a, b, c]: [u8; 3], [d, e, f]: [u16; 3], host: u8) -> [IpAddr; 2] {
     [[a, b, c, host].into(), Ipv6Addr::new(d, e, f, 0, 0, 0, 0, host.into()).into()]
 }
 
-const fn prefix(address: IpAddr) -> u8 {
-    if address.is_ipv4() { 24 } else { 64 }
-}
-
 fn add_addresses(netns: &Netns, interface: &str, addresses: [IpAddr; 2]) {
     for address in addresses {
-        ip(netns, &format!("address add {address}/{} dev {interface}", prefix(address)));
+        add_address((netns, interface), address);
     }
 }

@@ -16,7 +16,7 @@ use phalanx_forwarder::ForwarderKind;
 use phalanx_lab::netns::Netns;
 use phalanx_lab::wan::{End, Quality, Wan};
 
-use crate::network::{cable, host, prepare_for_xdp};
+use crate::builder::{self, MTU, add_address, bridge, host, prepare_for_xdp};
 use crate::{forwarder, ip};
 
 /// A link without a fault, with a round trip of 80 ms.
@@ -88,9 +88,8 @@ impl Network {
             let router = router(site);
             let mut plug = |port: &str, subnet, number, forwards| {
                 let netns = host(port, forwards);
-                cable((&router, port), (&netns, "eth0"), 1500);
-                ip(&router, &format!("link set {port} master subnet{subnet}"));
-                ip(&netns, &format!("address add {}/24 dev eth0", address(site, subnet, number)));
+                builder::plug((&router, &format!("subnet{subnet}")), port, (&netns, "eth0"), MTU);
+                add_address((&netns, "eth0"), address(site, subnet, number));
                 ip(&netns, &format!("route add default via {}", address(site, subnet, ROUTER)));
                 pass_programs.extend(prepare_for_xdp((&router, port), (&netns, "eth0")));
                 netns
@@ -146,8 +145,9 @@ fn router(site: usize) -> Netns {
     ];
     router.sysctl(&settings).unwrap();
     for subnet in [LAN, CLIENTS] {
-        ip(&router, &format!("link add subnet{subnet} address 02:00:00:00:0{site}:0{subnet} up type bridge"));
-        ip(&router, &format!("address add {}/24 dev subnet{subnet}", address(site, subnet, ROUTER)));
+        let name = format!("subnet{subnet}");
+        bridge((&router, &name), Some(&format!("02:00:00:00:0{site}:0{subnet}")));
+        add_address((&router, &name), address(site, subnet, ROUTER));
     }
     router
 }

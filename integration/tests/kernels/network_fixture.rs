@@ -17,20 +17,20 @@ use std::cell::Cell;
 use std::fmt::Write as _;
 use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, Ipv6Addr, Shutdown, SocketAddr, TcpStream};
-use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use phalanx_integration::builder;
 use phalanx_integration::server::Server;
 use phalanx_integration::veth_fixture::ip;
 use phalanx_integration::{SiteDirectory, program};
 use phalanx_lab::member::{HASH_SEED, Member};
 use phalanx_lab::metrics;
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::{Address, Mac, Netlink, NextHop, Route, Veth, merge_received, prepare_xdp_peer};
+use phalanx_netlink::{Address, Mac, Netlink, NextHop, Route, merge_received, prepare_xdp_peer};
 
 pub(crate) const VIP4: &str = "192.0.2.1";
 pub(crate) const VIP6: &str = "2001:db8::1";
@@ -342,15 +342,7 @@ impl Host {
 /// Joins two hosts by a veth pair that behaves like a wire: frames are whole, checksums are complete, and each end accepts
 /// what an XDP program transmits on the other. Both ends stay down.
 pub(crate) fn cable(near: (&Host, &str), far: (&Host, &str), mtu: u32) {
-    let veth = Veth {
-        name: near.1,
-        peer: far.1,
-        peer_netns: Some(far.0.netns.as_fd()),
-        mtu: Some(mtu),
-        mac: None,
-        peer_mac: None,
-    };
-    near.0.netlink().create_veth(&veth).expect("create a veth pair");
+    builder::veth((&near.0.netns, near.1), (&far.0.netns, far.1), mtu);
     for (host, device) in [near, far] {
         let set_offloads = || prepare_xdp_peer(device).and_then(|()| merge_received(device));
         host.netns.enter(set_offloads).expect("enter the namespace").expect("set offloads");

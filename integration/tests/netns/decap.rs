@@ -2,13 +2,13 @@
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::os::fd::AsFd as _;
 use std::time::Duration;
 
 use etherparse::PacketBuilder;
+use phalanx_integration::builder::{MTU, add_address, cable};
 use phalanx_integration::{KillOnDrop, start_decapsulator};
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::{Address, Route, Veth};
+use phalanx_netlink::{Address, Route};
 use socket2::{Domain, Protocol, Socket, Type};
 
 const GUE_PORT: u16 = 6080;
@@ -32,23 +32,10 @@ fn pair(kind: &str) -> (Netns, Netns, KillOnDrop) {
             ])
             .expect("sysctl");
     }
-    let mut netlink = sender.netlink().expect("netlink");
-    netlink
-        .create_veth(&Veth {
-            name: "eth0",
-            peer: "eth0",
-            peer_netns: Some(backend.as_fd()),
-            mtu: None,
-            mac: None,
-            peer_mac: None,
-        })
-        .expect("veth");
+    cable((&sender, "eth0"), (&backend, "eth0"), MTU);
     for (netns, v4, v6) in [(&sender, "10.0.0.1", "fd00::1"), (&backend, "10.0.0.2", "fd00::2")] {
-        let mut netlink = netns.netlink().expect("netlink");
-        let index = netlink.link("eth0").expect("eth0").index;
-        netlink.set_up(index).expect("up");
-        netlink.add_address(&Address { index, address: ip(v4), prefix: 24 }).expect("v4");
-        netlink.add_address(&Address { index, address: ip(v6), prefix: 64 }).expect("v6");
+        add_address((netns, "eth0"), ip(v4));
+        add_address((netns, "eth0"), ip(v6));
     }
     let mut netlink = backend.netlink().expect("netlink");
     let loopback = netlink.link("lo").expect("lo").index;

@@ -1,7 +1,7 @@
 //! Health checks on real interfaces. Replies come directly from the VIP, even to hosts whose kernel would reject them.
 
 use std::io::{Read as _, Write as _};
-use std::net::{IpAddr, TcpListener};
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,6 +12,7 @@ use phalanx_config::{ClusterKey, Config, Environment, ServiceSpec};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::SendError;
 use phalanx_health::{HealthDriver, HealthError, ProbeSender};
+use phalanx_integration::server::Server;
 use phalanx_lab::netns::Netns;
 use phalanx_netlink::{Address, FrameSender, Mac, Netlink, Veth};
 use phalanx_status::Problems;
@@ -140,17 +141,13 @@ fn pair() -> (Netns, Netns) {
 
 /// Serves HTTP on the VIP until the test ends. The status is 200 while `good` is set, and 503 otherwise.
 fn serve(backend: &Netns, good: Arc<AtomicBool>) {
-    let listener: TcpListener =
-        backend.enter(|| TcpListener::bind("192.0.2.1:80").expect("bind")).expect("enter");
-    std::thread::spawn(move || {
-        for stream in listener.incoming() {
-            let Ok(mut stream) = stream else { continue };
-            let _ = stream.set_read_timeout(Some(Duration::from_secs(1)));
-            let _ = stream.read(&mut [0; 1024]);
-            let line = if good.load(Ordering::Relaxed) { "200 OK" } else { "503 Busy" };
-            let _ = stream.write_all(format!("HTTP/1.1 {line}\r\ncontent-length: 0\r\n\r\n").as_bytes());
-        }
-    });
+    Server::start(backend, ([192, 0, 2, 1], 80).into(), move |mut stream| {
+        stream.set_read_timeout(Some(Duration::from_secs(1)))?;
+        let _ = stream.read(&mut [0; 1024]);
+        let line = if good.load(Ordering::Relaxed) { "200 OK" } else { "503 Busy" };
+        stream.write_all(format!("HTTP/1.1 {line}\r\ncontent-length: 0\r\n\r\n").as_bytes())
+    })
+    .detach();
 }
 
 fn in_runtime<T: Send>(member: &Netns, body: impl AsyncFnOnce() -> T + Send) -> T {
@@ -351,18 +348,15 @@ fn serve_tls(backend: &Netns) {
             .with_single_cert(vec![own.cert.der().clone()], key.into())
             .expect("settings");
     let settings = Arc::new(settings);
-    let listener = backend.enter(|| TcpListener::bind("192.0.2.1:443").expect("bind")).expect("enter");
-    std::thread::spawn(move || {
-        for stream in listener.incoming() {
-            let Ok(mut stream) = stream else { continue };
-            let _ = stream.set_read_timeout(Some(Duration::from_secs(1)));
-            let mut tls = rustls::ServerConnection::new(Arc::clone(&settings)).expect("a connection");
-            let _ = rustls::Stream::new(&mut tls, &mut stream).read(&mut [0; 1024]);
-            let line = if tls.server_name() == Some("www.example.org") { "200 OK" } else { "404 Who" };
-            let answer = format!("HTTP/1.1 {line}\r\ncontent-length: 0\r\n\r\n");
-            let _ = rustls::Stream::new(&mut tls, &mut stream).write_all(answer.as_bytes());
-        }
-    });
+    Server::start(backend, ([192, 0, 2, 1], 443).into(), move |mut stream| {
+        stream.set_read_timeout(Some(Duration::from_secs(1)))?;
+        let mut tls = rustls::ServerConnection::new(Arc::clone(&settings)).expect("a connection");
+        let _ = rustls::Stream::new(&mut tls, &mut stream).read(&mut [0; 1024]);
+        let line = if tls.server_name() == Some("www.example.org") { "200 OK" } else { "404 Who" };
+        let answer = format!("HTTP/1.1 {line}\r\ncontent-length: 0\r\n\r\n");
+        rustls::Stream::new(&mut tls, &mut stream).write_all(answer.as_bytes())
+    })
+    .detach();
 }
 
 #[test]

@@ -2,13 +2,13 @@
 
 use std::net::{IpAddr, TcpListener};
 use std::ops::{Deref, DerefMut};
-use std::os::fd::AsFd as _;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use phalanx_integration::builder::{MTU, bridge, plug};
 use phalanx_integration::{Site, until};
 use phalanx_lab::network::{Host, INTERFACE, SERVICE_PORT, World};
-use phalanx_netlink::{Address, Family, FrameSender, Link, Mac, Netlink, Route, RouteKind, Veth};
+use phalanx_netlink::{Address, Family, FrameSender, Link, Mac, Netlink, Route, RouteKind};
 
 /// The interface of the clients' LAN, where that is not the one on which members gossip.
 const FRONT: &str = "eth1";
@@ -121,25 +121,10 @@ fn front_address(number: u32, ipv6: bool, index: u32) -> Address {
 
 /// Connects all hosts to a second bridge, `front`. Host N is on its port `frontN`, and the backend is host 4.
 fn add_front_lan(world: &World, ipv6: bool) {
-    let mut switch = world.router.netlink().expect("netlink");
-    switch.create_bridge("front").expect("a bridge");
-    let bridge = switch.link("front").expect("a bridge").index;
-    switch.set_up(bridge).expect("a bridge that is up");
+    bridge((&world.router, "front"), None);
     for (number, host) in (1..).zip(world.members.iter().chain(&world.backends)) {
-        let name = &format!("front{number}");
-        let veth = Veth {
-            name,
-            peer: FRONT,
-            peer_netns: Some(host.netns.as_fd()),
-            mtu: None,
-            mac: None,
-            peer_mac: None,
-        };
-        switch.create_veth(&veth).expect("a cable");
-        let port = switch.link(name).expect("a port").index;
-        switch.set_master(port, Some(bridge)).and_then(|()| switch.set_up(port)).expect("a port that is up");
+        plug((&world.router, "front"), &format!("front{number}"), (&host.netns, FRONT), MTU);
         let index = link(host, FRONT).index;
-        netlink(host).set_up(index).expect("an interface that is up");
         netlink(host).add_address(&front_address(number, ipv6, index)).expect("an address");
     }
 }

@@ -2,7 +2,8 @@
 
 use std::process::{Command, Stdio};
 
-use phalanx_integration::{KillOnDrop, ip, nft, program};
+use phalanx_integration::builder::{MTU, add_address, bridge, plug};
+use phalanx_integration::{KillOnDrop, nft, program};
 use phalanx_lab::netns::Netns;
 
 const PAGE: &str = include_str!("../../../docs/start/quick-start.md");
@@ -92,16 +93,13 @@ fn input(text: &str) -> Vec<&str> {
 /// Follows a page on a new LAN. The error has the daemons' logs, and ends with the step that failed.
 fn follow(page: &str) -> Result<(), String> {
     let lan = Netns::new("lan").expect("a namespace");
-    ip(&lan, "link add lan up type bridge");
+    bridge((&lan, "lan"), None);
     let hosts = HOSTS.map(|(name, number)| {
         let host = Netns::new(name).expect("a namespace");
         // The process gives the namespace a path.
         let process = KillOnDrop(host.spawn(Command::new("cat").stdin(Stdio::piped())).expect("cat"));
-        let pid = process.0.id();
-        ip(&lan, &format!("link add port{number} up master lan type veth peer name eth0 netns {pid}"));
-        ip(&host, &format!("address add 10.0.1.{number}/24 dev eth0"));
-        ip(&host, "link set eth0 up");
-        ip(&host, "link set lo up");
+        plug((&lan, "lan"), &format!("port{number}"), (&host, "eth0"), MTU);
+        add_address((&host, "eth0"), [10, 0, 1, number].into());
         (name.to_owned(), process)
     });
     follow_on(page, &hosts)

@@ -5,6 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
+use phalanx_integration::server::Server;
 use phalanx_integration::{KillOnDrop, SOON, Site, stdout_of, until};
 use phalanx_netlink::Address;
 
@@ -32,7 +33,7 @@ fn backend_without_the_vip_is_told_from_a_dead_one() {
 }
 
 /// Answers a request in two parts, so that a RST in response to any earlier packet loses the second.
-fn respond_slowly(mut stream: TcpStream) -> std::io::Result<()> {
+fn respond_slowly(mut stream: &TcpStream) -> std::io::Result<()> {
     let _ = stream.read(&mut [0; 1024])?;
     stream.write_all(b"HTTP/1.1 200 OK\r\n")?;
     std::thread::sleep(Duration::from_millis(50));
@@ -45,9 +46,7 @@ fn firewall_that_rejects_with_rst_fails_no_check() {
         let mut site = Site::builder(1).ipv6(ipv6).build();
         for backend in 0..2 {
             let listener = site.listen(backend, site.vip(80));
-            std::thread::spawn(move || {
-                listener.incoming().flatten().for_each(|stream| drop(respond_slowly(stream)))
-            });
+            Server::on(listener, respond_slowly).detach();
         }
         let netns = site.host(1).netns.clone();
         let nft = |command: &str| phalanx_integration::nft(&netns, command);

@@ -4,6 +4,7 @@ use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::process::Command;
 
+use phalanx_integration::server::Server;
 use phalanx_integration::{Site, stdout_of};
 use phalanx_lab::netns::Netns;
 
@@ -13,18 +14,8 @@ const MILLION_A: &str = "7707d6ae4e027c70eea2a935c2296f21";
 const NOERROR: u8 = 0;
 const REFUSED: u8 = 5;
 
-fn serve_tcp(
-    netns: &Netns,
-    address: SocketAddr,
-    respond: impl Fn(TcpStream) -> io::Result<()> + Send + 'static,
-) {
-    let listener = netns.listen(address, 128).expect("a listener");
-    listener.set_nonblocking(false).expect("a listener that waits");
-    std::thread::spawn(move || listener.incoming().flatten().for_each(|stream| drop(respond(stream))));
-}
-
 /// Answers with status 203 and a million times `letter`, in chunks.
-fn send_page(mut stream: TcpStream, letter: &str) -> io::Result<()> {
+fn send_page(mut stream: &TcpStream, letter: &str) -> io::Result<()> {
     let _ = stream.read(&mut [0; 1024])?;
     let chunks = format!("3e8\r\n{}\r\n", letter.repeat(1000)).repeat(1000);
     stream.write_all(
@@ -44,11 +35,12 @@ fn serve_dns(netns: &Netns, address: SocketAddr, code: u8) {
             let _ = socket.send_to(&respond(&query[..length]), client);
         }
     });
-    serve_tcp(netns, address, move |mut stream| {
+    Server::start(netns, address, move |mut stream| {
         let mut query = [0; 512];
         let length = stream.read(&mut query)?;
         stream.write_all(&[&query[..2], &respond(&query[2..length])].concat())
-    });
+    })
+    .detach();
 }
 
 /// In each service the first backend passes, and the second one fails. Services from the file come first.
@@ -56,7 +48,7 @@ fn each_kind_tells_good_from_bad(ipv6: bool) {
     let mut site = Site::builder(1).ipv6(ipv6).build();
     let [good, bad] = [0, 1].map(|index| &site.world.backends[index]);
     for (backend, letter, code) in [(good, "a", NOERROR), (bad, "b", REFUSED)] {
-        serve_tcp(&backend.netns, site.vip(80), move |stream| send_page(stream, letter));
+        Server::start(&backend.netns, site.vip(80), move |stream| send_page(stream, letter)).detach();
         serve_dns(&backend.netns, site.vip(53), code);
     }
     serve_dns(&good.netns, SocketAddr::new(good.address(ipv6), 54), NOERROR);

@@ -10,6 +10,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use phalanx_integration::postgresql::{PORT, Server};
+use phalanx_integration::server;
 use phalanx_integration::{KillOnDrop, SOON, Site, open_directory, until};
 use phalanx_lab::netns::Netns;
 
@@ -81,15 +82,12 @@ fn silent_clients(netns: &Netns, frontend: SocketAddr, row: u32) -> [JoinHandle<
 fn serve_role(netns: &Netns, address: SocketAddr) -> Arc<AtomicBool> {
     let is_primary = Arc::new(AtomicBool::new(true));
     let role = Arc::clone(&is_primary);
-    let listener = netns.listen(address, 64).expect("a listener");
-    listener.set_nonblocking(false).expect("a listener that waits");
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            let status = if role.load(Ordering::Relaxed) { "200 OK" } else { "503 Service Unavailable" };
-            let _ = stream.read(&mut [0; 1024]);
-            let _ = write!(stream, "HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
-        }
-    });
+    server::Server::start(netns, address, move |mut stream| {
+        let status = if role.load(Ordering::Relaxed) { "200 OK" } else { "503 Service Unavailable" };
+        let _ = stream.read(&mut [0; 1024]);
+        write!(stream, "HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
+    })
+    .detach();
     is_primary
 }
 

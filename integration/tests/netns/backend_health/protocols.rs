@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use phalanx_integration::server::Server;
 use phalanx_integration::{KillOnDrop, Site, program, stdout_of, until};
 use phalanx_lab::network::Host;
 
@@ -92,12 +93,8 @@ fn start_servers(site: &Site, host: &Host, address: IpAddr, is_good: bool) -> [K
     let grpc = start(host, grpc.current_dir(site.directory.path()));
     let redis = start_redis(site, host, address, if is_good { "" } else { "secret" });
 
-    let mail = host.netns.listen(at(25), 128).expect("a listener");
-    mail.set_nonblocking(false).expect("a listener that waits");
     let greeting = if is_good { "220-mail.example.org\r\n220 ready\r\n" } else { "421 busy\r\n" };
-    std::thread::spawn(move || {
-        mail.incoming().flatten().for_each(|mut stream| drop(stream.write_all(greeting.as_bytes())));
-    });
+    Server::start(&host.netns, at(25), move |mut stream| stream.write_all(greeting.as_bytes())).detach();
 
     if is_good {
         serve_udp(host, at(514), |_| None);

@@ -6,6 +6,7 @@ use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
 use phalanx_integration::bgp_router::{BgpRouter, Neighbour};
+use phalanx_integration::server::Server;
 use phalanx_integration::{SOON, Site, nft, text, until};
 
 use super::{GATEWAY, VIP};
@@ -24,7 +25,7 @@ fn start(is_entry: bool, services: impl Fn(&Site) -> String) -> (Site, BgpRouter
     }
     for (id, name) in site.ids().zip(SITES) {
         let listener = site.listen(id as usize - 1, ([0, 0, 0, 0], 81).into());
-        std::thread::spawn(move || listener.incoming().take(10_000).for_each(drop));
+        Server::on(listener, |_| Ok(())).detach();
         name.clone_into(&mut site.file.site);
         site.configure(id, &(services(&site) + GATEWAY));
     }

@@ -1,12 +1,12 @@
 //! A member with an uplink to each of two routers, behind which its backend is.
 
 use std::net::UdpSocket;
-use std::os::fd::AsFd as _;
 
 use phalanx_integration::bgp_router::BgpRouter;
+use phalanx_integration::builder::{MTU, veth};
 use phalanx_integration::{Site, ip, nft, until};
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::{Veth, prepare_xdp_peer};
+use phalanx_netlink::prepare_xdp_peer;
 
 use super::{VIP, learned, problem, recipe, until_problem};
 
@@ -35,15 +35,7 @@ impl Rack {
         let start = |number: u32| {
             let netns = Netns::new(&format!("rack{number}")).expect("a namespace");
             let uplink = format!("up{number}");
-            let veth = Veth {
-                name: &uplink,
-                peer: "lb1",
-                peer_netns: Some(netns.as_fd()),
-                mtu: None,
-                mac: None,
-                peer_mac: None,
-            };
-            member.netlink().expect("netlink").create_veth(&veth).expect("a veth");
+            veth((member, &uplink), (&netns, "lb1"), MTU);
             netns.enter(|| prepare_xdp_peer("lb1")).expect("the namespace").expect("offloads");
             for (host, interface, last) in [(&netns, "lb1", 0), (&**member, uplink.as_str(), 1)] {
                 host.sysctl(&[(&format!("net/ipv6/conf/{interface}/accept_dad"), "0")]).expect("sysctl");

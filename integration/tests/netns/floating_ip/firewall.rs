@@ -1,10 +1,9 @@
 //! The host's own view of a floating IP: its firewall's rules for an interface, and its containers.
 
-use std::os::fd::AsFd as _;
 use std::process::Command;
 
+use phalanx_integration::builder::{MTU, veth};
 use phalanx_integration::{ip, nft};
-use phalanx_netlink::Veth;
 
 use super::*;
 
@@ -89,15 +88,7 @@ fn rules_for_the_named_interface_apply_to_a_vip_in_no_subnet() {
 /// Returns a container on `host`, behind masquerading.
 fn container_on(host: &Netns) -> Netns {
     let container = Netns::new("container").unwrap();
-    let pair = Veth {
-        name: "veth0",
-        peer: "eth0",
-        peer_netns: Some(container.as_fd()),
-        mtu: None,
-        mac: None,
-        peer_mac: None,
-    };
-    host.netlink().unwrap().create_veth(&pair).unwrap();
+    veth((host, "veth0"), (&container, "eth0"), MTU);
     for (netns, device, number) in [(host, "veth0", 1), (&container, "eth0", 2)] {
         ip(netns, &format!("address add 172.17.0.{number}/16 dev {device}"));
         ip(netns, &format!("address add fd17::{number}/64 dev {device} nodad"));

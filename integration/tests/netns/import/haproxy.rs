@@ -5,12 +5,13 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
+use phalanx_integration::server::Server;
 use phalanx_integration::{KillOnDrop, Site, program, text, until};
 
 const PASSWORD: &str = "hunter2";
@@ -116,14 +117,9 @@ fn start_servers(site: &Site) -> [Arc<AtomicU8>; 3] {
         let state = Arc::new(AtomicU8::new(DOWN));
         let host = &site.world.backends[usize::from(index)];
         for port in [DATA_PORT, 8008, 9200, 6379, 6443] {
-            let listener = host.netns.enter(|| TcpListener::bind((host.v4, port))).unwrap().unwrap();
             let state = Arc::clone(&state);
-            std::thread::spawn(move || {
-                for stream in listener.incoming().flatten() {
-                    let state = state.load(Ordering::Relaxed);
-                    std::thread::spawn(move || respond(&stream, port, index, state));
-                }
-            });
+            let serve = move |stream: &TcpStream| respond(stream, port, index, state.load(Ordering::Relaxed));
+            Server::start(&host.netns, (host.v4, port).into(), serve).detach();
         }
         state
     })

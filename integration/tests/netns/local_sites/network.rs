@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use phalanx_integration::network::{cable, host};
+use phalanx_integration::builder::{self, MTU, host, plug};
 use phalanx_integration::{
     Daemons, KillOnDrop, SMALL_TABLE, SiteDirectory, forwarder, ip, nft, program, within,
 };
@@ -50,17 +50,13 @@ impl Router {
     pub(crate) fn add_host(&self, site: u32, lan: u32, number: u32) -> Host {
         let bridge = format!("site{site}-{lan}");
         if !ip(&self.0, "-brief link show type bridge").contains(&format!("{bridge} ")) {
-            ip(
-                &self.0,
-                &format!("link add {bridge} address 02:00:00:00:{site:02x}:{lan:02x} up type bridge"),
-            );
+            builder::bridge((&self.0, &bridge), Some(&format!("02:00:00:00:{site:02x}:{lan:02x}")));
             ip(&self.0, &format!("address add 10.{site}.{lan}.1/24 dev {bridge}"));
         }
         let netns = host(&format!("host-{site}-{lan}-{number}"), false);
         let process = KillOnDrop(netns.spawn(Command::new("cat").stdin(Stdio::piped())).expect("cat"));
         let port = format!("to{site}-{lan}-{number}");
-        cable((&self.0, &port), (&netns, "eth0"), 1500);
-        ip(&self.0, &format!("link set {port} master {bridge}"));
+        plug((&self.0, &bridge), &port, (&netns, "eth0"), MTU);
         ip(&netns, &format!("address add 10.{site}.{lan}.{number}/24 dev eth0"));
         ip(&netns, &format!("route add default via 10.{site}.{lan}.1"));
         Host { netns: Arc::new(netns), process }

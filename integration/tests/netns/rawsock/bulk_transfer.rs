@@ -9,17 +9,17 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::os::fd::AsFd as _;
 use std::time::{Duration, Instant};
 
 use phalanx_flow::decide::Outcome;
 use phalanx_flow::{BackendId, MemberSlot, Method};
 use phalanx_forwarder::{Counters, Forwarder as _, NextHop, NextHops, Plan, PlanBackend};
 use phalanx_forwarder_rawsock::{Config, RawsockForwarder};
+use phalanx_integration::builder::{MTU, add_address, bridge, plug};
 use phalanx_integration::veth_fixture::ip;
 use phalanx_integration::{received_packets, start_decapsulator};
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::{Address, Mac, NextHop as Hop, Route, Veth, is_kernel_at_least, switch_offloads_off};
+use phalanx_netlink::{Address, Mac, NextHop as Hop, Route, is_kernel_at_least, switch_offloads_off};
 use phalanx_testkit::conformance::world::World;
 
 const GUE_PORT: u16 = 6080;
@@ -51,7 +51,7 @@ struct Host {
     mac: [u8; 6],
 }
 
-fn host(switch: &Netns, bridge: u32, number: u8) -> Host {
+fn host(switch: &Netns, number: u8) -> Host {
     let netns = Netns::new(&format!("host{number}")).expect("these tests need root");
     netns
         .sysctl(&[
@@ -61,26 +61,12 @@ fn host(switch: &Netns, bridge: u32, number: u8) -> Host {
         ])
         .expect("sysctl");
     let mac = [2, 0, 0, 0, 1, number];
-    let mut there = switch.netlink().expect("netlink");
-    let port = format!("port{number}");
-    there
-        .create_veth(&Veth {
-            name: &port,
-            peer: INTERFACE,
-            peer_netns: Some(netns.as_fd()),
-            mtu: None,
-            mac: None,
-            peer_mac: Some(Mac(mac)),
-        })
-        .expect("veth");
-    let port = there.link(&port).expect("port").index;
-    there.set_master(port, Some(bridge)).expect("master");
-    there.set_up(port).expect("up");
+    plug((switch, "bridge"), &format!("port{number}"), (&netns, INTERFACE), MTU);
     let mut netlink = netns.netlink().expect("netlink");
     let index = netlink.link(INTERFACE).expect("eth0").index;
-    netlink.set_up(index).expect("up");
-    for (address, prefix) in [(format!("10.0.0.{number}"), 24), (format!("fd00::{number}"), 64)] {
-        netlink.add_address(&Address { index, address: ip(&address), prefix }).expect("address");
+    netlink.set_mac(index, Mac(mac)).expect("a MAC address");
+    for address in [format!("10.0.0.{number}"), format!("fd00::{number}")] {
+        add_address((&netns, INTERFACE), ip(&address));
     }
     Host { netns, index, mac }
 }
@@ -184,11 +170,8 @@ fn call(service: SocketAddr) -> Vec<u8> {
 /// Runs one transfer per address family, verifies every byte, and returns both members' counters.
 fn transfer(options: TransferOptions) -> [Counters; 2] {
     let switch = Netns::new("switch").expect("these tests need root");
-    let mut netlink = switch.netlink().expect("netlink");
-    netlink.create_bridge("bridge").expect("bridge");
-    let bridge = netlink.link("bridge").expect("bridge").index;
-    netlink.set_up(bridge).expect("up");
-    let [client, first, second, backend] = [100, 1, 2, 50].map(|number| host(&switch, bridge, number));
+    bridge((&switch, "bridge"), None);
+    let [client, first, second, backend] = [100, 1, 2, 50].map(|number| host(&switch, number));
     if !options.offloads {
         client.netns.enter(|| switch_offloads_off(INTERFACE)).expect("enter").expect("offloads off");
     }

@@ -2,12 +2,13 @@
 //! docs/performance.md.
 
 use std::io::{Read as _, Write as _};
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::process::Command;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use phalanx_integration::server::{Server, reply_with};
 use phalanx_integration::{KillOnDrop, Site, answers, until};
 use phalanx_lab::privilege::raise_file_limit;
 use socket2::{Domain, Socket, Type};
@@ -173,14 +174,7 @@ fn haproxy(site: &Site) -> KillOnDrop {
     let mut servers = String::new();
     for (number, backend) in site.world.backends.iter().enumerate() {
         let address = SocketAddr::new(backend.address(false), PORT);
-        let listener = backend.netns.enter(|| TcpListener::bind(address)).unwrap().unwrap();
-        std::thread::spawn(move || {
-            for mut stream in listener.incoming().flatten() {
-                std::thread::spawn(move || {
-                    while stream.read_exact(&mut [0]).is_ok() && stream.write_all(&[number as u8]).is_ok() {}
-                });
-            }
-        });
+        Server::start(&backend.netns, address, move |stream| reply_with(stream, number as u8)).detach();
         servers += &format!(" server b{number} {address}\n");
     }
     let [file, socket] = ["haproxy.cfg", "haproxy.sock"].map(|name| site.directory.path().join(name));

@@ -4,6 +4,7 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
+use phalanx_integration::server::Server;
 use phalanx_integration::{FLOWS, KillOnDrop, Site, answers, hosts, ip, nft, program, text, until};
 use phalanx_lab::Topology;
 use phalanx_lab::network::{World, WorldOptions};
@@ -80,7 +81,7 @@ fn partitioned_database(owner_site: &str) -> (Site, Vec<KillOnDrop>) {
     for backend in 0..2 {
         site.serve(backend, PORT);
         let listener = site.listen(backend, ([0, 0, 0, 0], 81).into());
-        std::thread::spawn(move || listener.incoming().take(10_000).for_each(drop));
+        Server::on(listener, |_| Ok(())).detach();
     }
     let lines = "all_down = \"refuse\"\nhealth = { kind = \"tcp\", target = \"backend\", port = 81, interval = \"500ms\", \
                  timeout = \"500ms\", on_failure = \"reset\", on_recovery = \"manual\" }";

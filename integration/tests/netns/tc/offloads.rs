@@ -1,13 +1,13 @@
 //! Merged packets and partial checksums, by every method and through hand-offs.
 
 use std::net::{Ipv6Addr, TcpListener, TcpStream, UdpSocket};
-use std::os::fd::AsFd as _;
 use std::process::Command;
 use std::time::Duration;
 
+use phalanx_integration::builder::{MTU, cable};
 use phalanx_integration::{KillOnDrop, SOON, Site, hosts, ip, program, stdout_of, transfer_both_ways, until};
 use phalanx_lab::network::{INNER_MTU, INTERFACE, WorldOptions};
-use phalanx_netlink::{Veth, set_option, switch_offloads_off};
+use phalanx_netlink::{set_option, switch_offloads_off};
 
 use super::{configure_kind, untuned, untuned_with};
 
@@ -206,12 +206,9 @@ fn replies_follow_a_route_to_another_interface() {
     const PATIENCE: Duration = Duration::from_millis(2_500);
     let cluster = Cluster::start(&["tc"], false, 1_500);
     let (member, router) = (cluster.site.host(1), &cluster.site.world.router);
-    let peer_netns = Some(router.as_fd());
-    let veth = Veth { name: "second", peer: "second", peer_netns, mtu: None, mac: None, peer_mac: None };
-    member.netns.netlink().expect("netlink").create_veth(&veth).expect("a second link");
+    cable((&member.netns, "second"), (router, "second"), MTU);
     for (netns, address) in [(router, "10.99.0.1"), (&*member.netns, "10.99.0.2")] {
         ip(netns, &format!("address add {address}/30 dev second"));
-        ip(netns, "link set second up");
     }
     router.sysctl(&[("net/ipv4/conf/second/rp_filter", "0")]).expect("sysctl");
     let gateways = ["10.99.0.1".to_owned(), member.gateway(false).to_string()];

@@ -7,8 +7,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
+use phalanx_integration::builder::{cable, host, prepare_for_xdp};
 use phalanx_integration::ip;
-use phalanx_integration::network::{Family, cable, host, prepare_for_xdp};
+use phalanx_integration::network::Family;
 use phalanx_integration::{KillOnDrop, nft, output, stdout_of, text, until};
 use phalanx_lab::netns::Netns;
 

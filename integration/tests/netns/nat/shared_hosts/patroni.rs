@@ -133,14 +133,23 @@ fn reached(site: &Machines, port: u16) -> Option<(u32, bool)> {
     Some((id, is_replica == "t"))
 }
 
-/// Waits until port 5000 leads to a primary other than `former`, and returns its machine.
+/// Waits until port 5000 leads to a primary other than `former` through every member, and returns its machine.
 fn primary(site: &Machines, former: Option<u32>) -> u32 {
     let mut found = None;
     within(PATIENCE, POLL, "the VIP leads to a primary", || {
         found = reached(site, 5000).filter(|(id, is_replica)| !is_replica && Some(*id) != former);
         found.is_some()
     });
-    found.unwrap().0
+    let primary = found.unwrap().0;
+    // Each member learns of the primary by its own next check, and refuses the connections that it owns until then.
+    for member in site.daemons.ids().filter(|id| site.daemons.member(*id).is_running()) {
+        within(PATIENCE, POLL, "each member finds only the primary healthy", || {
+            let is_healthy =
+                |id: &u32| site.daemons.backend_status(member, 0, *id as usize - 1)["health"] == "healthy";
+            site.daemons.ids().filter(is_healthy).eq([primary])
+        });
+    }
+    primary
 }
 
 /// Waits until port 5001 leads to both replicas, and port 5000 only to `primary`.

@@ -42,9 +42,11 @@ impl<'a, T: Tables> Resolution<'a, T> {
         }
     }
 
+    /// Carries out the selected [`Step`], and writes its result to `decision`.
     #[inline(always)]
     pub(super) fn apply(&self, decision: &mut Decision) {
         let Facts { env, records, holders } = &self.facts;
+        // With source NAT, the low bits of a record's creation time hold its source number.
         decision.source = number_of(records.newest.entry.created_at);
         match self.step {
             Step::None => {}
@@ -64,7 +66,8 @@ impl<'a, T: Tables> Resolution<'a, T> {
             Step::Report => self.report(decision),
             Step::ReferToOwner => {
                 self.hand_off(decision, holders.acting, Outcome::HandedOff);
-                // The failed backend may recover while the flow cache entry is still fresh (recently used).
+                // The acting owner will move the flow. If the failed backend then recovered, a cache entry that is
+                // still fresh would send the flow back to it.
                 decision.erase_cache = !env.is_icmp_error();
             }
             Step::Reselect => self.reselect(decision),
@@ -77,7 +80,8 @@ impl<'a, T: Tables> Resolution<'a, T> {
         let Facts { env, records, holders } = &self.facts;
         let Candidate { mut entry, source, .. } = records.newest;
         let now_ms = env.input.local.now_ms;
-        // A hand-off's record may be newer than the entry in which this member has noted the FIN.
+        // With source NAT, only this member's entry notes the server's FIN. A newer record from the hand-off must not
+        // erase that note.
         entry.keep_server_fin(&records.own.entry);
         let is_reset = records.backend_evicted && can_be_reset(env.packet);
         let (mut entry, changed) = advance(entry, env.packet, is_reset || entry.is_closed_by(env.packet));
@@ -93,6 +97,8 @@ impl<'a, T: Tables> Resolution<'a, T> {
         if self.route.has_authority && self.step == Step::Decide {
             entry.flags = entry.flags.with(FlowFlags::STALE, !holders.is_holder);
         }
+        // Rule 12: a holder that sees none of the flow's packets would expire its record. The owner need not report a
+        // live flow to itself.
         if is_unreported(&entry, &env.input.service, now_ms) {
             entry.last_reported_ms = low(now_ms);
             if !env.is_local(holders.row.owner()) || !entry.flow_state().is_live() {
@@ -100,6 +106,7 @@ impl<'a, T: Tables> Resolution<'a, T> {
             }
         }
         if changed {
+            // The record has a new version, which no backup has acknowledged yet.
             entry.update = entry.update.wrapping_add(1);
             entry.last_reported_ms = low(now_ms);
             entry.flags = entry.flags.with(FlowFlags::PROTECTED, false);
@@ -124,15 +131,20 @@ impl<'a, T: Tables> Resolution<'a, T> {
         decision.entry = entry;
     }
 
-    /// Rule 7, at the member that has the record. `was_fresh`: the flow's previous packet also passed this member recently.
+    /// Rule 7, at the member that has the record: tracks which member hands the flow's packets off, and has the daemon
+    /// send that member the record when a cache fill is due.
+    ///
+    /// `was_fresh` means that the flow's previous packet also passed this member recently.
     #[inline(always)]
     fn offer_cache_fill(&self, decision: &mut Decision, entry: &mut FlowEntry, was_fresh: bool) {
         let env = &self.facts.env;
         let requester = env.arrival.requester;
-        // The FIN occupies the fields that would track the requester.
+        // The note of the server's FIN occupies the fields that would track the requester.
         if entry.has_server_fin() {
             return;
         }
+        // The flow's packets arrive both from a router and through another member, so they take several paths. A cache
+        // on one of those paths could miss the SYN that reuses the tuple.
         if env.arrival.hops == 0 && entry.has_requester() {
             entry.requester = Requester::SEVERAL;
         } else if requester.is_some() && entry.state == FlowState::Established as u8 {
@@ -151,7 +163,7 @@ impl<'a, T: Tables> Resolution<'a, T> {
         let next = self.route.next.to;
         let is_second_chance = holders.acting.is_some() && next != holders.acting && !env.is_syn();
         self.hand_off(decision, next, if is_second_chance { Outcome::Asked } else { Outcome::HandedOff });
-        // A token travels one hop only, so every member of the entry site asks for itself.
+        // A cache fill's token travels one hop only, so every member of the entry site requests its own fill.
         let is_at_entry = env.arrival.hops == 0
             || env.input.entry_site != 0 && env.input.entry_site == env.input.local.site;
         if env.is_syn() || env.is_fin_or_rst() {
@@ -165,12 +177,14 @@ impl<'a, T: Tables> Resolution<'a, T> {
         }
     }
 
-    /// Rule 9: invalidates this member's record of the tuple's earlier connection.
+    /// Rule 9: stops this member from using its record of the tuple. The SYN, FIN or RST that it hands off is about to
+    /// outdate that record.
     #[inline(always)]
     fn invalidate_own_record(&self, decision: &mut Decision) {
         let own = &self.facts.records.own;
         decision.erase_cache = true;
         if own.source == Source::FlowTable {
+            // A stale record is still used while it is fresh, so its last packet is backdated too.
             let flags = own.entry.flags.with(FlowFlags::STALE, true);
             let last_passed_ms = long_ago(self.facts.env.input.local.now_ms);
             decision.entry = FlowEntry { flags, last_passed_ms, ..own.entry };
@@ -178,7 +192,8 @@ impl<'a, T: Tables> Resolution<'a, T> {
         }
     }
 
-    /// Rule 7, at the member that hands the packet off.
+    /// Rule 7, at the member that hands the packet off: puts a token into the hand-off, and stores the token in the
+    /// flow cache. The member caches only a record that comes back with that token.
     #[inline(always)]
     fn request_cache_fill(&self, decision: &mut Decision) {
         let Verdict::HandOff(hand_off) = &mut decision.verdict else { return };
@@ -209,7 +224,7 @@ impl<'a, T: Tables> Resolution<'a, T> {
             () => Outcome::New,
         };
         decision.end(Verdict::Forward(choice.backend), outcome);
-        // An unknown connection that ends with this packet needs no record.
+        // An ICMP error records nothing, and an unknown connection that ends with this RST needs no record.
         if env.is_icmp_error() || env.packet.tcp_flags() & tcp_flags::RST != 0 {
             return;
         }
@@ -227,6 +242,8 @@ impl<'a, T: Tables> Resolution<'a, T> {
     #[inline(always)]
     pub(super) fn end_unknown(&self, decision: &mut Decision, otherwise: DropReason) {
         let Facts { env, holders, .. } = &self.facts;
+        // A RST ends the connection for good, so every member that could have the record must have been asked. During a
+        // handover that includes the living previous holders, and no transfer may still be under way.
         let has_answered = |slot: MemberSlot| !slot.is_some() || holders.has_answered(env, slot);
         let has_nothing =
             |slot: MemberSlot| has_answered(slot) || env.tables.liveness(slot) == Liveness::Down;
@@ -244,8 +261,10 @@ impl<'a, T: Tables> Resolution<'a, T> {
         }
     }
 
-    /// The new record is one tick older than the failed one. It therefore replaces that record, and two members that reselect at
-    /// the same time create equal records.
+    /// Moves a UDP flow from its failed backend to its hashed backend.
+    ///
+    /// The new record is one tick older than the failed one, and the earlier of two UDP records wins. Two members that
+    /// reselect at the same time thus create equal records.
     #[inline(always)]
     fn reselect(&self, decision: &mut Decision) {
         let failed = &self.facts.records.newest.entry;
@@ -256,7 +275,8 @@ impl<'a, T: Tables> Resolution<'a, T> {
         decision.urgent = true;
     }
 
-    /// Rules 5 and 6, at the acting owner.
+    /// Rules 5 and 6, at the acting owner: creates the record for a SYN. The SYN then goes to the backend, or first to
+    /// the other holder if that holder needs the record.
     #[inline(always)]
     fn begin(&self, decision: &mut Decision) {
         let Facts { env, records, holders } = &self.facts;
@@ -267,15 +287,18 @@ impl<'a, T: Tables> Resolution<'a, T> {
             return decision.refuse(DropReason::NoBackend);
         }
         let mut entry = picked(backend, now_ms);
+        // The SYN may be a stray one of the open connection, so the record keeps its state.
         if records.binds_syn {
             entry.state = newest.entry.state;
             entry.update = newest.entry.update;
         }
-        // Without a record, `newest.entry.created_at` is 0.
+        // The new record must win against any that the SYN has met. Without a record, `newest.entry.created_at` is 0.
         entry.created_at = later_timestamp(env.tables.timestamp(), newest.entry.created_at)
             | u64::from(env.input.entry_site);
         entry.flags = self.new_record_flags();
         decision.insert(entry);
+        // Rule 9: other members may still forward by the earlier record. `Moved` has the daemon invalidate their
+        // copies.
         let has_moved = newest.entry.is_other_than(backend) && newest.entry.is_recent(now_ms)
             || self.began_at_other_site(newest);
         decision.event = self.replicated(if has_moved { FlowEventKind::Moved } else { FlowEventKind::New });
@@ -283,8 +306,9 @@ impl<'a, T: Tables> Resolution<'a, T> {
         decision.urgent =
             choice.remapped || may_have_copies || !holders.is_holder || env.input.service.replicate_syn;
 
-        // A site standby is not a holder, so it always sends its record on: the client's next packet goes to the backup.
-        // Without the record, the other holder would send the client's ACK to the hashed backend.
+        // Rule 6: the client's ACK may reach the other holder before replication does. Without the new record, that
+        // holder would use the tuple's earlier record or the hashed backend. A site standby is not a holder, so it
+        // always sends its record on: the client's next packet goes to the backup.
         let other_needs_record = may_have_copies
             || env.is_local(holders.site_standby)
             || backend != choice.backend
@@ -298,8 +322,11 @@ impl<'a, T: Tables> Resolution<'a, T> {
         }
     }
 
-    /// Rule 5: the service's next pick, or else the hashed backend. A reused tuple gets no pick, because it would usually
-    /// move, and nor does a SYN that cannot carry its record on.
+    /// Rule 5: chooses the backend of a new connection. That is the service's next pick (least connections), or else
+    /// the hashed backend.
+    ///
+    /// A reused tuple gets no pick, because it would usually move. Nor does a SYN at the hop limit, because it could
+    /// not carry its record to the other holder.
     #[inline(always)]
     fn new_backend(&self, hashed: Choice) -> BackendIndex {
         let Facts { env, records, .. } = &self.facts;
@@ -317,8 +344,9 @@ impl<'a, T: Tables> Resolution<'a, T> {
         }
     }
 
-    /// Rule 6, at the other holder (owner or backup). If its own record looks newer because a clock is ahead, the SYN's
-    /// record gets a later timestamp.
+    /// Rule 6, at the other holder (owner or backup): stores the record that the SYN carries, and forwards the SYN.
+    ///
+    /// If this member's own record looks newer because a clock is ahead, the SYN's record gets a later timestamp.
     #[inline(always)]
     fn take_over(&self, decision: &mut Decision) {
         let Facts { env, records, holders } = &self.facts;
@@ -326,7 +354,7 @@ impl<'a, T: Tables> Resolution<'a, T> {
         let backend = env.tables.backend_by_name(meta.backend);
         let received_at = record_timestamp::from_wire(meta.created_at, env.tables.timestamp());
         let own_looks_newer = newest.source != Source::HandOff;
-        // Replication may have overtaken the SYN.
+        // Replication may have overtaken the SYN, so this member may have the SYN's record already.
         let is_same = newest.is_live() && record_timestamp::truncate(newest.entry.created_at) == received_at;
         let is_retransmission = newest.is_opening() && records.binds_syn;
         if own_looks_newer && (is_retransmission || is_same || backend == BackendIndex::NONE) {
@@ -354,7 +382,8 @@ impl<'a, T: Tables> Resolution<'a, T> {
         }
     }
 
-    /// Rule 12. The owner forwards the packet by its own record if that is newer.
+    /// Rule 12: hands one packet of a flow off to the acting owner, so that the holders keep the flow's record. The
+    /// owner forwards the packet by its own record if that is newer.
     #[inline(always)]
     fn report(&self, decision: &mut Decision) {
         let now_ms = self.facts.env.input.local.now_ms;
@@ -393,7 +422,8 @@ impl<'a, T: Tables> Resolution<'a, T> {
         if self.route.has_authority { Some(kind) } else { None }
     }
 
-    /// Rule 4: the last members are leaving, so no row table without the row's holders (owner and backups) exists.
+    /// Rule 4: whether all holders (owner and backups) of the row are gone. That happens when the last members are
+    /// leaving, because no later row table then replaces them.
     #[inline(always)]
     fn all_holders_have_left(&self) -> bool {
         let Facts { env, holders, .. } = &self.facts;

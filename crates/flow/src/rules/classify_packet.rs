@@ -59,7 +59,10 @@ impl Input {
         slot: 0,
     };
 
-    /// Returns whether the packet belongs to a flow of a service that keeps records. If it does not, `decision` is complete.
+    /// Finds the packet's service, flow key and hash slot.
+    ///
+    /// Returns whether the packet belongs to a flow of a service that keeps records. If it does not, `decision` is
+    /// complete.
     #[inline(always)]
     pub(super) fn classify<T: Tables>(
         &mut self,
@@ -71,12 +74,14 @@ impl Input {
         self.local = tables.local();
         self.meta_in = HandOffMeta::decode(arrival);
         self.ports = arrival.ports;
+        // A packet that comes from a router names no entry site, because it enters the cluster here.
         self.entry_site =
             if self.meta_in.entry_site == 0 { self.local.site } else { self.meta_in.entry_site };
         if matches!(packet.kind, PacketKind::NeighbourDiscovery) {
             return false;
         }
-        // The key of an ICMP error comes from the quoted packet, and has its ports already.
+        // Only a packet's first fragment has the ports. An ICMP error needs no lookup: its key comes from the quoted
+        // packet.
         if !matches!(packet.fragment, Fragment::Whole) && !matches!(packet.kind, PacketKind::IcmpError) {
             self.ports = Env { tables, packet, arrival, input: self }.fragment_ports(decision);
             let Some([source, destination]) = self.ports else { return false };
@@ -187,6 +192,7 @@ impl<T: Tables> Env<'_, T> {
             }
     }
 
+    /// The first of two members that can decide, or [`MemberSlot::NONE`].
     #[inline(always)]
     pub(super) fn first_alive(&self, [first, second]: [MemberSlot; 2]) -> MemberSlot {
         if self.is_alive(first) {

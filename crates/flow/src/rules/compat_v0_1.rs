@@ -19,13 +19,14 @@ impl<T: Tables> Env<'_, T> {
         self.is_from_legacy() && self.arrival.hops >= LEGACY_MAX_HAND_OFFS
     }
 
+    /// Whether a legacy (version 0.1) member has handed the packet off. Such a member sends no metadata.
     #[inline(always)]
     const fn is_from_legacy(&self) -> bool {
         self.arrival.hops > 0 && !self.input.meta_in.is_present
     }
 
-    /// The legacy (version 0.1) protocol decides where this packet goes. It does not for fragments, whose ports replace
-    /// the record's version.
+    /// Whether the legacy (version 0.1) protocol decides where this packet goes. Fragments are exempt, because their
+    /// ports take the place of the record's version in the header.
     #[inline(always)]
     const fn follows_legacy_protocol(&self) -> bool {
         self.is_from_legacy() && self.arrival.ports.is_none() && self.has_hops_left()
@@ -33,7 +34,8 @@ impl<T: Tables> Env<'_, T> {
 }
 
 impl<T: Tables> Facts<'_, T> {
-    /// The member that asked for the packet back, if its record is newer than ours. A record created for a SYN always is.
+    /// The hop to the member that asked for the packet back, if its record is newer than this member's. A record that
+    /// it created for a SYN always counts as newer.
     #[inline(always)]
     pub(super) fn legacy_sender_with_newer_record(&self) -> Hop {
         let (env, own) = (&self.env, &self.records.own);

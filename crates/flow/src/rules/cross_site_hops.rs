@@ -17,6 +17,8 @@ use crate::entry::{FlowFlags, SITES};
 use crate::member::Liveness;
 
 impl<T: Tables> Facts<'_, T> {
+    /// The hop to a holder of the entry site's row, for a packet whose record began at another site.
+    ///
     /// A record from another site does not show whether the client has since reused the tuple at the entry site. The
     /// owner of the entry site's row knows that. If that owner was absent, its backup does.
     #[inline(always)]
@@ -31,6 +33,7 @@ impl<T: Tables> Facts<'_, T> {
         if env.arrival.hops != 0 && !is_owner {
             return Hop::NONE;
         }
+        // An owner's record is stale after its absence, during which the backup took its new connections.
         let was_absent = is_owner && records.own.entry.flags.has(FlowFlags::STALE);
         let holder = if was_absent && env.is_alive(row.backup()) {
             row.backup()
@@ -40,7 +43,8 @@ impl<T: Tables> Facts<'_, T> {
         if env.is_local(holder) { Hop::NONE } else { Hop::new(holder, HopReason::EntrySiteHolder) }
     }
 
-    /// A SYN goes to the site standby once that is the acting owner.
+    /// The hop of a SYN to the site standby, once the standby is the acting owner. It prefers the same backends as the
+    /// suspected owner.
     #[inline(always)]
     pub(super) fn site_standby(&self) -> Hop {
         let (env, standby) = (&self.env, self.holders.site_standby);
@@ -51,13 +55,15 @@ impl<T: Tables> Facts<'_, T> {
         }
     }
 
-    /// Rule 13: the owner at the next site after the site cursor. Each backup is some site's owner, and is asked in that role.
+    /// Rule 13: the hop to the flow's owner at the next site that has not been asked, for a flow that may have begun
+    /// there. Backups need no hop of their own, because each is some site's owner.
     #[inline(always)]
     pub(super) fn remote_owner(&self) -> Hop {
         let Self { env, holders, .. } = self;
         if !self.may_be_remote_flow() || !env.has_hops_left() || self.is_first_datagram() {
             return Hop::NONE;
         }
+        // Sites are asked in ascending order, so the site cursor is enough to ask none twice.
         for site in 1..=SITES as u8 {
             if site > env.input.meta_in.site_cursor && site != env.input.entry_site {
                 let owner = env.row_at(site).owner();
@@ -69,7 +75,8 @@ impl<T: Tables> Facts<'_, T> {
         Hop::NONE
     }
 
-    /// Rule 13: if the global owner and another site's owner are both suspected, they may be the two members with the record.
+    /// Rule 13: the hop to the global owner, if that member and another site's owner are both suspected. They may be
+    /// the only two members with the record.
     #[inline(always)]
     pub(super) fn suspected_global_owner(&self) -> Hop {
         let Self { env, records, holders } = self;
@@ -88,7 +95,8 @@ impl<T: Tables> Facts<'_, T> {
         if !is_suspected(global_owner) || holders.has_answered(env, global_owner) {
             return Hop::NONE;
         }
-        // A partitioned site must accept first datagrams. This site is not partitioned if it reaches a suspect's site standby.
+        // A site that is cut off must still serve new UDP flows, so a datagram normally skips suspected members. But a
+        // site that reaches a suspect's site standby is not cut off.
         let (mut other_is_suspected, mut may_try) = (false, self.may_try_suspect());
         for site in 1..=SITES as u8 {
             let row = env.row_at(site);
@@ -104,8 +112,8 @@ impl<T: Tables> Facts<'_, T> {
         }
     }
 
-    /// An unknown flow returns to its entry site, even beyond the hop limit, because other sites would guess among other backends.
-    /// The entry site then asks the members that only this site suspects.
+    /// The hop back to the entry site, for a flow that no member knows. Other sites would guess among other backends,
+    /// so this hop may exceed the hop limit. The entry site then asks the members that only this site suspects.
     #[inline(always)]
     pub(super) fn return_to_entry_site(&self) -> Hop {
         let Self { env, holders, .. } = self;
@@ -127,7 +135,8 @@ impl<T: Tables> Facts<'_, T> {
         if env.is_local(member) { Hop::NONE } else { Hop::new(member, HopReason::ReturnToEntrySite) }
     }
 
-    /// The holders were asked and lack the record that this member has cached. The acting owner gets the packet again, and stores it.
+    /// The hop back to the acting owner, if the holders lack the record that this member has cached. The acting owner
+    /// then stores the record, because the flow would otherwise have no holder.
     #[inline(always)]
     pub(super) fn owner_for_last_copy(&self) -> Hop {
         let Self { env, records, holders } = self;
@@ -140,8 +149,8 @@ impl<T: Tables> Facts<'_, T> {
         }
     }
 
-    /// This member owns a half-open record whose SYN may have been retransmitted to the backup. A site without owners does that when it
-    /// loses contact with the owner's site, while the owner keeps its lease.
+    /// Whether this member owns a half-open record whose SYN may have been retransmitted to the backup. A site without
+    /// owners sends the SYN there when it loses contact with the owner's site, although the owner keeps its lease.
     #[inline(always)]
     pub(super) const fn backup_may_have_newer_record(&self) -> bool {
         let env = &self.env;

@@ -12,7 +12,10 @@ use crate::packet::Fragment;
 use crate::{FlowKey, Row};
 
 impl<T: Tables> Env<'_, T> {
-    /// The source and destination ports. If this member does not know them, `decision` is complete.
+    /// Returns the source and destination ports of the packet that this fragment belongs to.
+    ///
+    /// With `None`, `decision` is complete: the fragment passes to the kernel, is handed off, or waits for the first
+    /// fragment.
     #[inline(always)]
     pub(super) fn fragment_ports(&self, decision: &mut Decision) -> Option<[[u8; 2]; 2]> {
         let fragment_key = self.packet.fragment_key()?;
@@ -22,6 +25,7 @@ impl<T: Tables> Env<'_, T> {
         if self.arrival.ports.is_some() {
             return self.arrival.ports;
         }
+        // A router may spread a packet's fragments over several members, so they first meet at one of them.
         if self.arrival.hops == 0
             && let Some(hand_off) = self.hand_off_to_collector(&fragment_key)
         {
@@ -32,6 +36,7 @@ impl<T: Tables> Env<'_, T> {
             decision.store_fragment_ports = true;
             return Some([self.packet.key.source_port, self.packet.key.destination_port]);
         }
+        // A later fragment may overtake the first one. It is then held until the ports are known.
         let ports = self.tables.fragment_ports(&fragment_key);
         if ports.is_none() {
             decision.end(Verdict::Hold, Outcome::Held);

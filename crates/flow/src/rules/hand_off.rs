@@ -9,16 +9,18 @@ use crate::source_nat::number_of;
 use crate::{FlowEntry, MemberSlot};
 
 impl<T: Tables> Resolution<'_, T> {
-    /// Does nothing unless the verdict is a hand-off.
+    /// Adds to an outgoing hand-off the newest record, and the holders that the packet has visited. Does nothing for
+    /// any other verdict.
     #[inline(always)]
     pub(super) fn complete_hand_off(&self, decision: &mut Decision) {
         let Verdict::HandOff(hand_off) = &mut decision.verdict else { return };
         let (input, holders) = (self.facts.env.input, self.facts.holders);
 
         let local = holders.holder_mask(input.local.slot);
+        // A member that lacks the record's backend or a lease cannot decide, so its visit is no answer.
         let abstains = self.step == Step::Return || !self.route.has_authority;
         // A previous owner or backup that has restarted has no records, and is missing from our row. The receiver may
-        // not know that yet.
+        // not know of the restart yet, so that member is marked as visited.
         let restarted = if holders.in_handover {
             holders.holder_mask(MemberSlot::NONE) & OWNER_AND_BACKUP << PREVIOUS_SHIFT
         } else {
@@ -45,6 +47,7 @@ impl<T: Tables> Resolution<'_, T> {
     fn outgoing_record(&self, created: &FlowEntry) -> HandOffMeta {
         let (env, newest) = (&self.facts.env, &self.facts.records.newest);
         let (row_site, renewed) = (self.facts.holders.site, self.step == Step::Begin);
+        // This member cannot name the record's backend, so it passes the record on as it arrived.
         if self.step == Step::Return {
             return env.input.meta_in;
         }
@@ -53,6 +56,7 @@ impl<T: Tables> Resolution<'_, T> {
         }
         let (entry, idle_time_ms) = if renewed { (created, 0) } else { (&newest.entry, newest.idle_time_ms) };
         let record = HandOffMeta::from_record(env.tables.name_of(entry.backend), entry, idle_time_ms);
+        // Source NAT excludes rows by site, so the field carries the record's source number instead.
         let row_site = if env.input.service.has_source { number_of(entry.created_at) } else { row_site };
         HandOffMeta { renewed, row_site, ..record }
     }

@@ -74,6 +74,7 @@ impl HandOffMeta {
         is_present: false,
     };
 
+    /// Unpacks the metadata of a received hand-off. The module's documentation has the layout.
     #[inline(always)]
     pub(super) fn decode(arrival: &Arrival) -> Self {
         let (meta, version) = (arrival.meta, arrival.wire_version.0);
@@ -81,6 +82,7 @@ impl HandOffMeta {
             return Self::EMPTY;
         }
         let bits = |from: u32, mask: u8| (meta >> from) as u8 & mask;
+        // A fragment's ports take the place of the record's creation time, so its record is unusable.
         let backend = if arrival.ports.is_some() { 0 } else { (meta >> 32) as u32 };
         let (update, site_cursor) = if backend == 0 { (0, bits(8, 15)) } else { (bits(8, 15), 0) };
         Self {

@@ -95,7 +95,8 @@ macro_rules! first_hop {
 }
 
 impl<T: Tables> Facts<'_, T> {
-    /// The first candidate wins. Members that are alive, at any site, come before members that are suspected.
+    /// Chooses the next hop: the first candidate in the list that names a member. Members that are alive, at any site,
+    /// come before members that are suspected.
     #[inline(always)]
     pub(super) fn route(&self) -> Route {
         let hop = first_hop![
@@ -130,6 +131,8 @@ impl<T: Tables> Facts<'_, T> {
         !self.env.is_udp() || self.env.tables.has_new_suspect()
     }
 
+    /// With several sites, the hop from an acting owner without a record to its site's previous owner.
+    ///
     /// During a handover the flow may just have begun at this site's previous owner, while the remote backup still has the record of
     /// the tuple's earlier use.
     #[inline(always)]
@@ -141,12 +144,13 @@ impl<T: Tables> Facts<'_, T> {
         self.first([holders.previous.owner()], Liveness::Alive, holders.visited, HopReason::PreviousHolder)
     }
 
+    /// The hop to a living holder that the packet has not visited, the acting owner first.
     #[inline(always)]
     fn unvisited_holder(&self) -> Hop {
         self.first(self.holders.acting_first(), Liveness::Alive, self.holders.visited, HopReason::Holder)
     }
 
-    /// A member that cannot decide returns the packet to an owner or backup that could.
+    /// If this member cannot decide, the hop back to an owner or backup that could, although the packet has visited it.
     #[inline(always)]
     fn visited_holder(&self) -> Hop {
         if self.can_decide() {
@@ -155,6 +159,8 @@ impl<T: Tables> Facts<'_, T> {
         self.first(self.holders.acting_first(), Liveness::Alive, self.holders.abstained, HopReason::Holder)
     }
 
+    /// During a handover, the hop to a living holder of the previous row table, whose records may not have been
+    /// transferred yet.
     #[inline(always)]
     fn previous_holder(&self) -> Hop {
         if !self.env.is_syn() && !self.needs_more_records() {
@@ -163,7 +169,8 @@ impl<T: Tables> Facts<'_, T> {
         self.first(self.previous_pair(), Liveness::Alive, self.holders.visited, HopReason::PreviousHolder)
     }
 
-    /// A SYN does not go there: it visits only the two holders (owners or backups) of rule 6.
+    /// The hop to the second backup, if the records met so far do not settle the packet. A SYN skips it, and visits
+    /// only the two holders of rule 6.
     #[inline(always)]
     fn second_backup(&self) -> Hop {
         if self.env.is_syn() || !self.needs_more_records() {
@@ -173,7 +180,8 @@ impl<T: Tables> Facts<'_, T> {
         self.first([holders.row.second_backup()], Liveness::Alive, holders.visited, HopReason::SecondBackup)
     }
 
-    /// A packet must reach at least one holder, and a backup that may have a newer record.
+    /// The hop to a suspected holder, as a last resort. A packet must reach at least one holder, and also a backup that
+    /// may have a newer record.
     #[inline(always)]
     fn suspected_holder(&self) -> Hop {
         let holders = self.holders;
@@ -186,7 +194,8 @@ impl<T: Tables> Facts<'_, T> {
         self.first(holders.acting_first(), Liveness::Suspect, holders.visited, HopReason::SuspectedHolder)
     }
 
-    /// A SYN does not go there: a new connection has no record to lose.
+    /// The hop to a suspected previous holder, which may have the only record. A SYN skips it, because a new connection
+    /// has no record to lose.
     #[inline(always)]
     fn suspected_previous_holder(&self) -> Hop {
         let (newest, holders) = (&self.records.newest, self.holders);
@@ -226,12 +235,14 @@ impl<T: Tables> Facts<'_, T> {
         [self.holders.previous.owner(), self.holders.previous.backup()]
     }
 
+    /// Whether this member has its lease, and knows the backend of the newest record.
     #[inline(always)]
     const fn can_decide(&self) -> bool {
         self.env.input.local.leased && !self.records.backend_unknown
     }
 
-    /// The newest record belongs to this packet's connection. Data, a FIN or a RST after an end more likely belong to the next one.
+    /// Whether the newest record belongs to this packet's connection. If the record's connection has ended, a packet
+    /// with data, a FIN or a RST more likely belongs to the tuple's next connection.
     #[inline(always)]
     const fn has_matching_record(&self) -> bool {
         let newest = &self.records.newest;
@@ -239,7 +250,8 @@ impl<T: Tables> Facts<'_, T> {
             || newest.is_some() && self.env.packet.payload_length == 0 && !self.env.is_fin_or_rst()
     }
 
-    /// The records met so far do not settle the packet. A stale record needs the answer of an owner or backup.
+    /// Whether the records met so far leave the packet's backend in doubt, so that further members must be asked. A
+    /// stale record counts only once an owner or backup has answered.
     #[inline(always)]
     const fn needs_more_records(&self) -> bool {
         let (newest, holders) = (&self.records.newest, self.holders);

@@ -61,6 +61,7 @@ impl Holders {
         is_holder: false,
     };
 
+    /// Looks up the flow's row in the current and the previous table, and determines its acting owner.
     #[inline(always)]
     pub(super) fn find<T: Tables>(&mut self, env: &Env<'_, T>, records: &Records) {
         self.site = row_site(env, records);
@@ -78,6 +79,7 @@ impl Holders {
         self.pair = acting_pair(env, &self.row);
 
         let acting_holder = self.acting_holder(env);
+        // With several sites, the standby takes the site's new connections while the owner cannot.
         let standby = self.row.site_standby();
         let standby_acts = standby.is_some() && acting_holder != self.row.owner() && env.is_alive(standby);
         self.site_standby = if standby_acts { standby } else { MemberSlot::NONE };
@@ -118,6 +120,7 @@ impl Holders {
         if arrival.hops <= 1 && visited == 0 {
             return (visited, abstained);
         }
+        // The masks hold positions in the sender's rows, which name other members if its rows differ from ours.
         let same_rows = match arrival.rows {
             0 => meta.row_site == self.site,
             rows => rows == row_names(&self.row, &self.previous),
@@ -133,8 +136,10 @@ impl Holders {
         (visited, abstained)
     }
 
-    /// Moves each half of `mask` to the local row that has the same name as the sender's. `rows` is the
-    /// sender's [`row_names`].
+    /// Converts a holder mask from the sender's rows to this member's. `rows` is the sender's [`row_names`].
+    ///
+    /// Each half of `mask` moves to the local row, current or previous, that has the same name. A half without such a
+    /// row is dropped.
     #[inline(always)]
     fn translate(&self, rows: u32, mask: u8) -> u8 {
         let half = |name: u32, ranks: u8| {
@@ -146,7 +151,10 @@ impl Holders {
             | half(rows & ((1 << ROW_NAME_BITS) - 1), mask >> PREVIOUS_SHIFT)
     }
 
-    /// The first holder that is alive. Rule 10: the hand-off may be the first news that the owner has lost its lease.
+    /// The first holder that is alive.
+    ///
+    /// Rule 10: an owner that has abstained is skipped, because the hand-off may be the first sign that it has lost its
+    /// lease.
     #[inline(always)]
     fn acting_holder<T: Tables>(&self, env: &Env<'_, T>) -> MemberSlot {
         let owner_abstained = self.abstained & OWNER != 0 && !env.is_local(self.row.owner());
@@ -166,7 +174,8 @@ impl Holders {
         if local.leased && local.site == env.input.entry_site && self.has_answered(env, self.row.owner()) {
             return local.slot;
         }
-        // The standby prefers the same backends as the owner. The backup comes first: it may know an earlier use of the tuple.
+        // The standby creates the record, because it prefers the same backends as the owner. But the SYN visits the
+        // backup first, which may know an earlier use of the tuple.
         let backup_was_asked = !acting_holder.is_some()
             || env.is_local(acting_holder)
             || self.is_in(acting_holder, self.visited);
@@ -197,8 +206,8 @@ pub(super) const fn origin_site<T>(env: &Env<'_, T>, created_at: u64) -> u8 {
     if env.input.local.site == 0 { 0 } else { site_of(created_at) }
 }
 
-/// A flow keeps the row of the site where it began. A SYN or an unknown flow uses the row of the entry
-/// site.
+/// The site whose row the packet uses. A flow keeps the row of the site where it began. A SYN or an unknown flow uses
+/// the row of the entry site.
 #[inline(always)]
 const fn row_site<T: Tables>(env: &Env<'_, T>, records: &Records) -> u8 {
     if env.is_syn() {

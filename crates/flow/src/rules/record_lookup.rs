@@ -66,10 +66,12 @@ impl Records {
         binds_syn: false,
     };
 
+    /// Reads the flow's records from the flow table, the flow cache and the hand-off, and determines the newest.
     #[inline(always)]
     pub(super) fn look_up<T: Tables>(&mut self, env: &Env<'_, T>) {
         self.sees_all_sites = sees_all_sites(env);
         self.read_flow_table(env);
+        // A cache fill may have brought a newer record than an obsolete one in the flow table.
         if !self.own.is_some() || self.is_obsolete(&self.own) {
             self.read_cache(env);
         }
@@ -83,8 +85,11 @@ impl Records {
             env.is_syn() && self.newest.is_live() && !self.backend_evicted && self.admits_syn(env);
     }
 
-    /// A SYN on a live tuple may be a stray one of the open connection, or begin the next connection. The first matters
-    /// while the backend lives. A dormant connection has more likely ended unseen, so it does not hold up a drain.
+    /// Whether the backend of the newest record may receive a SYN on that record's tuple.
+    ///
+    /// The SYN may be a stray one of the open connection, or begin the next connection. A draining backend gets it for
+    /// the sake of the open connection, unless that is dormant: it has then more likely ended unseen, and must not hold
+    /// up the drain.
     #[inline(always)]
     fn admits_syn<T: Tables>(&self, env: &Env<'_, T>) -> bool {
         let entry = &self.newest.entry;
@@ -116,6 +121,7 @@ impl Records {
             && self.newest.idle_time_ms >= SYN_RETRANSMIT_MS
     }
 
+    /// Reads this member's record from the flow table. It ignores the guesses that version 0.1 has left there.
     #[inline(always)]
     fn read_flow_table<T: Tables>(&mut self, env: &Env<'_, T>) {
         self.own = match env.tables.flow(&env.input.key) {
@@ -140,6 +146,8 @@ impl Records {
         if !entry.is_known() || own.is_some() && idle_time_ms >= FRESH_MS {
             return;
         }
+        // If both are the same connection, the flow table's record stays, and the cache entry only shows that it is in
+        // use.
         let confirms = own.is_some()
             && own.entry.update >= entry.update
             && own.entry.created_at == entry.created_at
@@ -172,10 +180,12 @@ impl Records {
         // Replication keeps the earlier of two UDP records. Backdate the winner, so that the other holder keeps it too.
         if own.is_some() && env.is_udp() && own.entry.backend != entry.backend {
             received.entry.created_at = entry.created_at.min(earlier_timestamp(own.entry.created_at));
-            // A guess would lose against a record that is none, however early it is.
+            // A guess loses against any record that is not a guess, however early it is. So the winner stays a guess
+            // only if both records are.
             let is_guess = meta.guessed && own.entry.flags.has(FlowFlags::RECOVERED);
             received.entry.flags = entry.flags.with(FlowFlags::RECOVERED, is_guess);
         }
+        // The hand-off's timestamp lacks the low bits, which hold the flow's site or its source number.
         received.entry.created_at |= u64::from(meta.row_site);
         if entry.is_known() { self.newest = received } else { self.backend_unknown = true }
     }
@@ -226,8 +236,10 @@ impl Candidate {
     }
 }
 
-/// A client may reuse a tuple through another site. Only the global owner, which holds the flow's row at
-/// every site, is sure to receive that record, and only if it was the global owner before the current handover too.
+/// Whether this member receives the tuple's records wherever its flows begin.
+///
+/// A client may reuse a tuple through another site. Only the global owner, which holds the flow's row at every site, is
+/// sure to receive that record, and only if it was the global owner before the current handover too.
 #[inline(always)]
 fn sees_all_sites<T: Tables>(env: &Env<'_, T>) -> bool {
     // Called even without sites: `Tables::row_of` must precede `Tables::flow`.
@@ -249,6 +261,8 @@ fn supersedes<T: Tables>(env: &Env<'_, T>, received: &Candidate, own: &Candidate
     }
     let backends =
         if theirs.is_known() { env.tables.compare(ours.backend, theirs.backend) } else { Ordering::Greater };
+    // The hand-off has a coarser timestamp and a capped update counter. Ours are reduced likewise, so that two copies
+    // of one record compare as equal.
     let version = Version {
         created_at: record_timestamp::truncate(ours.created_at),
         update: ours.update.min(MAX_UPDATE),

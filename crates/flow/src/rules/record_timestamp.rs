@@ -43,6 +43,7 @@ pub(super) const fn to_wire(timestamp: u64) -> u32 {
 /// Restores a truncated timestamp from its 30 bits and the receiver's clock.
 #[inline(always)]
 pub(super) fn from_wire(ticks: u32, now: u64) -> u64 {
+    // The result is the latest time that has these 30 bits, and is not too far in the future.
     let latest = (now / TICK).wrapping_add(MAX_TICKS_AHEAD);
     latest.saturating_sub(latest.wrapping_sub(u64::from(ticks)) % TICKS).wrapping_mul(TICK)
 }

@@ -58,6 +58,7 @@ impl Step {
 }
 
 impl<T: Tables> Facts<'_, T> {
+    /// Chooses what this member does with the packet. `route` has the next hop, if any member is left to ask.
     #[inline(always)]
     pub(super) fn step(&self, route: &Route) -> Step {
         if route.next.reason == HopReason::NewerRecord {
@@ -87,6 +88,8 @@ impl<T: Tables> Facts<'_, T> {
         row.owner().is_some() && (route.has_authority || is_only_holder)
     }
 
+    /// Rules 5 and 6: the acting owner creates a SYN's record, and the other holder stores the record that the SYN then
+    /// carries.
     #[inline(always)]
     fn step_for_syn(&self, route: &Route) -> Step {
         let newest = &self.records.newest;
@@ -105,6 +108,8 @@ impl<T: Tables> Facts<'_, T> {
         }
     }
 
+    /// Rules 1 to 3: a member uses a record that it can trust, or else asks the next member. The last member decides by
+    /// the newest record.
     #[inline(always)]
     fn step_for_known_flow(&self, route: &Route) -> Step {
         let is_authoritative = self.is_authoritative(route);
@@ -125,6 +130,8 @@ impl<T: Tables> Facts<'_, T> {
         }
     }
 
+    /// Rules 2 and 4: a packet without a record visits every member that may have one, and the last member picks a
+    /// backend.
     #[inline(always)]
     fn step_for_unknown_flow(&self, route: &Route) -> Step {
         if self.starts_udp_flow(route) {
@@ -147,7 +154,8 @@ impl<T: Tables> Facts<'_, T> {
             && !self.backup_may_have_newer_record()
     }
 
-    /// Rule 1, for any member. A guess in a hand-off is unconfirmed while another site may have the real record.
+    /// Rule 1, for any member: whether the newest record is fresh, and so still right. A guess in a hand-off does not
+    /// count while another site may have the real record.
     #[inline(always)]
     fn is_fresh_and_confirmed(&self) -> bool {
         let newest = &self.records.newest;
@@ -201,8 +209,8 @@ impl<T: Tables> Facts<'_, T> {
             && self.is_authoritative(route)
     }
 
-    /// Rule 6: the holders (owner and backups) have a record of the tuple and cannot get the new one. They would
-    /// forward the next packet by the old one.
+    /// Rule 6: whether the tuple has a record, and the SYN has no hop left to carry a new one to the holders (owner and
+    /// backups). They would forward the next packet by the old record.
     #[inline(always)]
     const fn cannot_reach_holders(&self) -> bool {
         self.records.newest.is_some() && !self.holders.is_holder && !self.env.has_hops_left()
@@ -224,7 +232,8 @@ impl<T: Tables> Facts<'_, T> {
         self.records.backend_evicted && self.env.is_udp()
     }
 
-    /// Only the acting owner moves a UDP flow off a failed backend, and that is another member within reach.
+    /// Whether the datagram's backend has failed, and another member within reach is the acting owner. Only the acting
+    /// owner moves a UDP flow off a failed backend.
     #[inline(always)]
     const fn owner_must_reselect(&self) -> bool {
         self.has_failed_udp_backend()

@@ -28,8 +28,8 @@ pub(super) fn mark<T: Tables>(context: &PacketContext, decision: &mut Decision, 
     let is_established = entry.flow_state() == FlowState::Established;
 
     if entry.is_young() {
-        // An established one is left to the daemon, because it may never send again. Data after a FIN establishes a
-        // flow again, possibly after the daemon has found it ended.
+        // The daemon's timer releases an established flow, because its client may never send again. But data after a
+        // FIN establishes a flow again, possibly after that timer has found it ended, so such a flow is released here.
         let is_due = if is_established { has_changed } else { !is_within_youth(context, decision, tables) };
         if is_due {
             decision.entry.flags = entry.flags.with(FlowFlags::YOUNG, false);
@@ -54,7 +54,7 @@ fn is_within_youth<T: Tables>(context: &PacketContext, decision: &Decision, tabl
     context.input.local.leased && age_ms < u64::from(tables.replicate_after_ms())
 }
 
-/// Whether this is an own TCP connection whose backend rule 4 would find again if this member were lost.
+/// Whether this member owns the TCP connection, and rule 4 would find its backend again if this member were lost.
 #[inline(always)]
 fn needs_no_backup<T: Tables>(context: &PacketContext, decision: &Decision, tables: &T) -> bool {
     let input = &context.input;
@@ -66,6 +66,7 @@ fn needs_no_backup<T: Tables>(context: &PacketContext, decision: &Decision, tabl
     {
         return false;
     }
+    // A peer may guess by the current slot table or by the earlier one, so both must give this backend.
     let current = tables.hashed_choice(input.service.index, input.slot, Began::Now);
     !current.remapped
         && current.backend == decision.entry.backend

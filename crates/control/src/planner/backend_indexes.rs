@@ -47,7 +47,7 @@ impl Backends {
         true
     }
 
-    /// Frees the indexes of the backends that `over` selects, and returns their number.
+    /// Frees the indexes of the backends for which `over` returns true, and returns their number.
     pub(super) fn forget(&mut self, over: impl Fn(&BackendId, BackendIndex) -> bool) -> usize {
         let before = self.indexes.len();
         let (positions, vacant) = (Arc::make_mut(&mut self.positions), &mut self.vacant);

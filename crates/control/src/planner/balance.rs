@@ -27,7 +27,8 @@ pub(super) struct Balance {
 }
 
 impl ServicePlan {
-    /// Notes the backends that are about to stop being unhealthy.
+    /// Notes the time for each backend that was unhealthy and is not in `failed`. It may have restarted, so its older
+    /// connections are unconfirmed from now on.
     pub(super) fn note_recoveries(&mut self, failed: &FailedBackends, now: Instant) {
         if self.config.protocol != TCP {
             return;
@@ -47,6 +48,7 @@ impl ServicePlan {
 
     /// The pins that are in force.
     fn pins<'a>(&'a self, usable: &'a [RankedBackend]) -> impl Iterator<Item = (u16, BackendId)> + 'a {
+        // Thousands of slots share a few backends, so each backend is judged once.
         let mut verdicts = BTreeMap::new();
         let pins = self.balance.pins.iter().map(|(slot, backend)| (*slot, *backend));
         pins.filter(move |(_, backend)| {
@@ -54,7 +56,7 @@ impl ServicePlan {
         })
     }
 
-    /// Returns `slots` with the pins that differ from it.
+    /// Returns `slots` with the pins laid over it. If no pin differs from the hash, that is the same [`Arc`].
     pub(super) fn with_pins(
         &self,
         slots: &Arc<Slots>,
@@ -69,6 +71,8 @@ impl ServicePlan {
 }
 
 impl Services {
+    /// Whether the service balances by least connections now, by its setting or for a rebalance. No service does while
+    /// a member is too old for picks.
     pub(super) const fn has_picks(&self, plan: &ServicePlan) -> bool {
         (plan.config.settings.has_picks || plan.balance.picks_until.is_some()) && !self.has_older_member
     }
@@ -132,7 +136,8 @@ impl Planner {
         plan.is_some_and(|plan| plan.balance.picks_until.replace(until).is_none())
     }
 
-    /// Returns whether the forwarding plan changed.
+    /// Ends the picks that services had for a rebalance, once their time is over. Returns whether the forwarding plan
+    /// changed.
     pub(crate) fn end_lent_picks(&mut self, now: Instant) -> bool {
         let ended = self
             .services
@@ -177,6 +182,7 @@ impl Planner {
         let may_pin =
             |plan: &ServicePlan| plan.config.slot_space().is_some() || !plan.balance.pins.is_empty();
         for plan in self.services.selected_mut(may_pin) {
+            // A service loses its pins with its `affinity_timeout`, and while a member is too old for pins.
             let pins = match plan.config.slot_space().filter(|_| !is_suspended) {
                 Some(space) => pins_of(&space),
                 None => (!plan.balance.pins.is_empty()).then(BTreeMap::new),

@@ -109,6 +109,8 @@ impl NatReplies {
         !self.retained.is_empty() || self.table.len() > self.configured.len()
     }
 
+    /// Recomputes `own` and `table` from the three lists. Each keeps its [`Arc`] unless its content has changed,
+    /// because callers detect a change by comparing pointers.
     fn update(&mut self) {
         let mut merged = self.configured.clone();
         let mut merge = |list: &mut dyn Iterator<Item = &NatReply>, table: &mut Arc<[NatReply]>| {

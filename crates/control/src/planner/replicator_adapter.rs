@@ -31,6 +31,7 @@ impl TableRanking {
         };
         let holders = (0..table.row_count() as u32).map(|row| {
             let mut ranked = table.ranking(row);
+            // A row ranks three members, but only the owner and the configured number of backups hold it.
             if let Some(others) = ranked.get_mut(backups + 1..) {
                 others.fill(None);
             }

@@ -39,7 +39,8 @@ impl TableRanking {
         self.ids.iter().copied().zip(counts).collect()
     }
 
-    /// `sites` and the result are in the order of the table's members.
+    /// Counts the rows of each member. `sites` has a number for each member's site. It and the result are in the order
+    /// of the table's members.
     fn count_rows(&self, sites: &[usize]) -> Vec<RowCounts> {
         let mut counts = vec![RowCounts::default(); sites.len()];
         for row in self.used_rows() {

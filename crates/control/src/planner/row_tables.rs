@@ -118,6 +118,7 @@ impl Rows {
     pub(super) fn to_plan(&self) -> (Vec<PlanMember>, Option<Arc<[Row]>>) {
         let mut members = self.members.clone();
         let mut previous = self.past.asked_rows();
+        // The partition guard: the lost members may be alive, so they are asked by the last table that included them.
         if let Some((suspected, rows)) = self.lost.suspected(self.boots.len()) {
             for member in members.iter_mut().filter(|member| suspected.contains(&member.id)) {
                 member.liveness = Liveness::Suspect;
@@ -131,8 +132,8 @@ impl Rows {
         {
             previous = Some(&other_side.rows);
         }
-        // Unknown flows go to suspected previous owners and backups. A connection that began elsewhere thus waits for
-        // the link to return.
+        // While half of the peers are unresponsive, the current rows serve as previous ones too. Unknown flows go to
+        // suspected previous holders, so a connection that began elsewhere waits for the link to return.
         let previous = previous.or(self.half_are_unresponsive.then_some(&self.rows));
         (members, previous.map(Arc::clone))
     }
@@ -176,7 +177,8 @@ impl Rows {
         if let Some(shared) = &self.shared {
             return shared.rows(&self.current.table, members);
         }
-        // While members join together, each pending table differs from the last by a few of them.
+        // A table is derived from the known one that differs by the fewest members. While members join together, that
+        // is the last pending table.
         let distance = |table: &RowTable| {
             let known = table.members();
             known.len() + members.len() - 2 * known.iter().filter(|member| members.contains(member)).count()
@@ -206,7 +208,10 @@ impl Rows {
         change
     }
 
+    /// Does the work of [`Self::set_view`]: updates the member list, and switches to a new row table if the owners or
+    /// their boots have changed.
     fn take_view(&mut self, view: &View, complete: bool) -> Result<Option<TableChange>, RankingError> {
+        // A departed member keeps its slot, because rows refer to members by slot. It only counts as down.
         for member in &mut self.members {
             member.liveness = Liveness::Down;
         }
@@ -230,6 +235,7 @@ impl Rows {
         self.lost.remove(|id| view.get(id).is_some_and(|member| member.known));
         self.track_other_side(view)?;
 
+        // This process has had no row table with owners yet.
         let first = self.boots.is_empty();
         let mut owners: Vec<(&MemberView, u32)> = view.ranked().collect();
         if owners.is_empty() && first {
@@ -243,8 +249,8 @@ impl Rows {
         let old_members = self.current.table.members();
         // If no member is ranked, keep the current row table, because its holders still have the flows.
         if ranked.is_empty() || same_members(&old_members, &ranked) && boots == self.boots {
-            // A member that restarts with weight 0 changes no table. As a previous holder it would be asked about flows
-            // that it has lost, and once it is suspected those packets would be dropped.
+            // A member that restarts with weight 0 changes no table, but must be removed from the previous ones. It
+            // would be asked about flows that it has lost, and once it is suspected those packets would be dropped.
             if view.members.iter().any(|member| member.is_in_force() && !boots.contains_key(&member.id)) {
                 let members = &self.members;
                 self.past.remove_restarted(view, |id| slot_of(members, id));
@@ -261,7 +267,7 @@ impl Rows {
             .map(|member| member.id);
         let survivors = Survivors { live, without_flows: without_flows.collect(), suspects: view.suspects() };
         let gone = old_members.iter().map(|member| member.id).filter(|id| view.get(*id).is_none());
-        // The last row table whose holders received all their records.
+        // The partition guard needs the last row table whose holders received all their records.
         let rows = self.past.asked_rows().filter(|_| !complete).unwrap_or(&self.rows);
         self.lost.add(gone, (Arc::clone(rows), old_members.len()));
         let departed = old_members.iter().any(|old| !ranked.iter().any(|member| member.id == old.id));
@@ -280,6 +286,7 @@ impl Rows {
         let before = std::mem::replace(&mut self.boots, boots);
         self.current = self.rank(table);
         self.rows = self.current.to_rows(|id| self.slot_of(id));
+        // The old table stays for the handover, so that its holders are asked about unknown flows.
         if !old.table.members().is_empty() {
             let rows = old.to_rows(|id| self.slot_of(id));
             let was_complete = complete || first;
@@ -352,6 +359,7 @@ impl Rows {
             view.pending_ranked().map(|(member, weight)| self.ranked_member(member, weight)).collect();
         let boots: BTreeMap<MemberId, u64> =
             view.pending_ranked().map(|(member, _)| (member.id, member.boot)).collect();
+        // The transfers for this pending table have begun already.
         if let Some(pending) = &self.pending
             && pending.boots == boots
             && same_members(&pending.ranking.table.members(), &wanted)
@@ -394,6 +402,8 @@ impl Rows {
         }
     }
 
+    /// Describes the transfer that this member has completed for the pending table, so that a later change need not
+    /// repeat it.
     fn ahead(&self, view: &View) -> Option<SentAhead> {
         let pending = self.pending.as_ref().filter(|pending| pending.sent)?;
         let same = view.members.iter().filter(|member| pending.boots.get(&member.id) == Some(&member.boot));

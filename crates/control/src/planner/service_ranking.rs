@@ -58,6 +58,7 @@ impl Candidates {
             service.backends.iter().copied().chain(usable.iter().map(|one| one.id)).collect();
         all.sort_unstable();
         all.dedup();
+        // An alias has, in place of the port, the backend's number among those on its address.
         let alias = |id: BackendId| {
             let number = all.partition_point(|other| *other < id)
                 - all.partition_point(|other| other.address < id.address);

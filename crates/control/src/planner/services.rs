@@ -74,7 +74,8 @@ enum Outdated {
 }
 
 impl Outdated {
-    /// If every hash slot counts as remapped, a slot table that differs from the others in all of them.
+    /// Returns an empty slot table if every hash slot must count as remapped. It differs from any other table in all
+    /// slots.
     fn remaps_all(self) -> Option<Arc<Slots>> {
         (self >= Self::Guesses).then(no_slots)
     }
@@ -164,6 +165,7 @@ impl ServicePlan {
         self.outdated = self.outdated.max(Outdated::Ranking);
     }
 
+    /// Whether the slot table is up to date for these backends.
     pub(super) fn is_built_from(&self, usable: &[RankedBackend]) -> bool {
         self.outdated == Outdated::Nothing && self.usable == usable
     }
@@ -182,6 +184,8 @@ impl ServicePlan {
         })
     }
 
+    /// Rebuilds the slot table for these backends. The slots that change count as remapped for [`REMAPPED`], and the
+    /// old table is kept in case a member that used it is lost.
     pub(super) fn set_usable(
         &mut self,
         usable: &[RankedBackend],
@@ -194,6 +198,7 @@ impl ServicePlan {
         self.unpinned_slots = Candidates::new(self.seed, &self.config, usable).rank(rankings).slots(backends);
         let slots = self.with_pins(&self.unpinned_slots, usable, backends);
         let previous = std::mem::replace(&mut self.slots, Arc::clone(&slots));
+        // Changes in quick succession add up: a slot is remapped if it differs between any of the recent tables.
         let mut between = match self.remapped.take() {
             Some(still) if still.until > now => still.between,
             _ => VecDeque::from([Arc::clone(&previous)]),
@@ -203,6 +208,7 @@ impl ServicePlan {
         while between.len() > MAX_PREVIOUS_SLOTS {
             between.pop_front();
         }
+        // A peer may also guess by the frozen table, or lack a pin, so those differences count too.
         let frozen = self.frozen.iter().map(|frozen| &frozen.slots);
         let unpinned = Some(&self.unpinned_slots).filter(|_| !self.slots.pins().is_empty());
         let set = Arc::new(SlotSet::differing(between.iter().chain(frozen).chain(unpinned).cloned()));
@@ -227,6 +233,7 @@ impl ServicePlan {
         let until = now + REMAPPED;
         match &mut self.remapped {
             _ if self.slots.is_empty() => false,
+            // An empty table among the recent ones means that all slots are remapped already.
             Some(remapped) if remapped.between.iter().any(|slots| slots.is_empty()) => {
                 remapped.until = until;
                 false
@@ -245,9 +252,11 @@ impl ServicePlan {
         self.previous_slots.iter().find(|(_, until)| *until > time).map(|(slots, _)| slots)
     }
 
-    /// Freezes the slot table of `last_contact`. Without young flows, no record is missing for longer than a handshake.
+    /// Freezes the slot table that was in force at `last_contact`, by which a lost member's young flows were hashed.
+    /// Only TCP services that do not replicate every SYN have such flows.
     fn freeze(&mut self, last_contact: Instant, now: Instant) {
         if self.config.protocol == TCP && !self.config.needs_every_record() {
+            // A further loss keeps the frozen table, and only extends its time.
             let frozen = self.frozen.take().map(|frozen| frozen.slots);
             let slots =
                 frozen.unwrap_or_else(|| Arc::clone(self.slots_at(last_contact).unwrap_or(&self.slots)));
@@ -256,7 +265,7 @@ impl ServicePlan {
         }
     }
 
-    /// Whether anything of the service expires.
+    /// Whether the service has any earlier table or remapped slot that will expire.
     fn has_history(&self) -> bool {
         !self.previous_slots.is_empty()
             || self.preferences.has_earlier()
@@ -273,7 +282,7 @@ impl ServicePlan {
         self.frozen.as_ref().map(|frozen| &frozen.slots).filter(|slots| !Arc::ptr_eq(slots, &self.slots))
     }
 
-    /// The backends that flows still use, and that the configuration has not got back since they were found.
+    /// The removed backends that flows still use. One that a reload has added again since the last scan is left out.
     fn removed(&self) -> impl Iterator<Item = BackendId> {
         self.removed_backends
             .iter()
@@ -303,8 +312,10 @@ impl ServicePlan {
         listed.chain(self.removed().map(|id| (id, Admission::Failed))).collect()
     }
 
-    /// Whether a suspected member may have chosen other backends for TCP than this member would guess. Its site may prefer
-    /// other backends. Or it is only partitioned, and avoids the servers of the members that it suspects.
+    /// Whether a suspected member may have chosen other backends for TCP than this member would guess.
+    ///
+    /// The suspect's site may prefer other backends. Or the suspect is only partitioned, and avoids the servers of the
+    /// members that it suspects in turn.
     fn suspect_may_hash_differently(&self, all: &Services, suspects: &[IpAddr]) -> bool {
         let config = &self.config;
         let has_suspected_server = || config.backends.iter().any(|server| suspects.contains(&server.ip()));
@@ -324,9 +335,13 @@ impl ServicePlan {
         // An unknown datagram usually starts a flow, which must not reach the server that was active earlier.
         let starts_on_active = config.has_one_active && config.protocol != TCP;
         let last_contact = all.last_contact.map(|(at, _)| at).filter(|_| !starts_on_active);
+        // `earlier` is the slot table for connections without a record. The first of these applies: the previous load
+        // balancer during a takeover, an empty table if any guess could be wrong, a lost site's table, the frozen
+        // table, and the table of the last contact.
         let no_guess = self.suspect_may_hash_differently(all, suspects).then(no_slots);
         let earlier = self.takeover.as_ref().or(no_guess.as_ref()).or(self.lost_slots.as_ref());
-        // The handshakes that the latest missing member could not replicate come first. They used its own table.
+        // The frozen table waits while a loss is recent, because the handshakes that the latest missing member could
+        // not replicate used the table of its last contact.
         let earlier =
             earlier.or_else(|| self.frozen_slots().filter(|_| !all.is_flooded && last_contact.is_none()));
         let has_picks = all.has_picks(self);
@@ -335,7 +350,7 @@ impl ServicePlan {
         } else {
             Duration::ZERO
         };
-        // A member that lacks a pin would guess another backend.
+        // Pinned slots always count as remapped, because a member that lacks a pin would guess another backend.
         let pinned = || {
             let versions = [&self.slots, &self.unpinned_slots].map(Arc::clone);
             (!self.slots.pins().is_empty()).then(|| Arc::new(SlotSet::differing(versions)))
@@ -363,6 +378,7 @@ impl ServicePlan {
 
 /// Makes the forwarder drop the SYNs that it would have given a backend, so that their clients retransmit them.
 pub(super) fn drop_syns(service: &mut PlanService) {
+    // The empty table below must not cause refusals. Only a service that has no backend anyway goes on refusing.
     service.refuses &= service.slots.is_empty();
     service.slots = no_slots();
     service.settings.has_picks = false;
@@ -373,6 +389,7 @@ fn no_slots() -> Arc<Slots> {
     Arc::new(Slots::new(BackendList::new([0; 2], &[]), |_| BackendIndex::NONE))
 }
 
+/// During a takeover, a slot table that sends every hash slot to the previous load balancer.
 fn takeover_slots(config: &Service, backends: &Backends) -> Option<Arc<Slots>> {
     Some(Arc::new(Slots::all(backends.index(&config.previous?)?)))
 }
@@ -415,6 +432,7 @@ pub(super) struct Services {
 impl Services {
     /// Applies the services of a configuration, whose backends must be in `backends`.
     pub(super) fn set(&mut self, configs: &[Service], seed: FlowSeed, backends: &Backends) {
+        // A service that stays keeps its slot tables and their history.
         let mut old: foldhash::HashMap<ServiceKey, Arc<ServicePlan>> =
             self.plans.drain(..).map(|plan| (plan.config.key(), plan)).collect();
         for config in configs {
@@ -534,6 +552,8 @@ impl Services {
             Some((at, _)) if !newly => at,
             _ => {
                 self.forget_lost_site();
+                // The member was last reachable shortly before its suspicion. If it has gossiped our backend lists, it
+                // had them from `agreed` on, so no earlier table applies.
                 agreed.max(now.checked_sub(SUSPICION_DELAY)).unwrap_or(now)
             }
         };
@@ -559,6 +579,7 @@ impl Services {
         if changed {
             self.forget_lost_site();
         }
+        // An earlier table stays while a missing member may have used it, or a member that is not suspected yet.
         let counts_from = self.last_contact.map(|(at, _)| at);
         let counts =
             |until: Instant| until + SUSPICION_DELAY > now || counts_from.is_some_and(|from| until > from);
@@ -567,6 +588,7 @@ impl Services {
             plan.preferences.expire(counts);
             changed |=
                 plan.frozen_slots().is_some() & plan.frozen.take_if(|frozen| frozen.until <= now).is_some();
+            // Slots that differ from the frozen table stay remapped for as long as that table applies.
             let differs_from_frozen = plan.frozen_slots().is_some();
             changed |=
                 plan.remapped.take_if(|remapped| remapped.until <= now && !differs_from_frozen).is_some();

@@ -104,6 +104,7 @@ impl PastTables {
         let slots = (0..).map(MemberSlot).zip(members);
         let gone: BTreeSet<MemberSlot> =
             slots.filter(|(_, member)| is_gone(member)).map(|(slot, _)| slot).collect();
+        // With the same inputs the rows keep their `Arc`, so that the forwarder sees no change.
         let is_same = |asked: &PreviousHolders| {
             asked.gone == gone && asked.of.iter().map(Arc::as_ptr).eq(of.iter().map(Arc::as_ptr))
         };

@@ -112,8 +112,10 @@ impl Override {
             && self.stops_resetting().is_none_or(|stops| now < stops)
     }
 
-    /// Members notice an expiry at different times. The resets end before the drain does, or else the last member would reset
-    /// the connections that the first one has given to the backend.
+    /// The time at which a drain with a deadline and an expiry stops resetting connections.
+    ///
+    /// Members notice an expiry at different times. The resets end before the drain does, or else the last member would
+    /// reset the connections that the first one has given to the backend.
     fn stops_resetting(&self) -> Option<Instant> {
         let (resets, ends) = self.resets.zip(self.ends)?;
         Some(resets + ends.saturating_duration_since(resets + MAX_LAG).max(MAX_LAG))
@@ -192,6 +194,7 @@ impl Overrides {
 
     /// Sets an override on an operator's request. `wall_ms` is the Unix time in milliseconds.
     pub fn set(&mut self, now: Instant, wall_ms: u64, member: MemberId, request: OverrideRequest) {
+        // The new version exceeds all known ones, so that it wins even if another member's clock is ahead.
         let newest = self.records.values().map(|record| record.version.at_ms).max().unwrap_or_default();
         self.insert(now, Version { at_ms: wall_ms.max(newest.saturating_add(1)), member: member.0 }, request);
     }
@@ -209,12 +212,14 @@ impl Overrides {
         }
     }
 
+    /// Stores a request as its subject's record, unless that would displace an override that is in use.
     fn insert(&mut self, now: Instant, version: Version, request: OverrideRequest) {
         if !self.has_room_for(now, std::slice::from_ref(&request)) {
             return;
         }
         let OverrideRequest { subject, value, author, lasts, deadline } = request;
         let after = |time: Duration| now + time.min(MAX_DURATION);
+        // A drain remembers the weight that it replaces, so that the weight can return afterwards.
         let before = self.records.get(&subject).filter(|set| set.is_active(now) || set.replaced.is_some());
         let replaced = before.filter(|_| value == OverrideValue::Drain).and_then(|set| set.weight(now));
         let record = Override {
@@ -230,7 +235,7 @@ impl Overrides {
         self.evict(now);
     }
 
-    /// Merges another member's records.
+    /// Merges another member's records. For each subject, the record with the higher version wins.
     pub fn merge(&mut self, now: Instant, mut received: WireOverrides) -> Merged {
         let mut changed = self.merge_blocks(now, std::mem::take(&mut received.blocks));
         changed.extend(self.merge_sites(now, std::mem::take(&mut received.sites)));
@@ -242,6 +247,7 @@ impl Overrides {
             if name > MAX_NAME || author.len() > MAX_NAME {
                 continue;
             }
+            // A member of version 0.2 sends only a service's name, from which its identity must be inferred.
             let (subject, is_inferred) = match (subject, identity) {
                 (WireSubject::Member(id), _) => (Subject::Member(id), false),
                 (WireSubject::Backend(name, address), Some(WireIdentity { service, is_inferred })) => {
@@ -260,10 +266,12 @@ impl Overrides {
                 }
             };
             if let Some(known) = self.records.get_mut(&subject).filter(|known| known.version >= version) {
+                // The same version with an explicit identity confirms an inferred one.
                 known.is_inferred &= is_inferred || known.version > version;
                 continue;
             }
-            // One command yields one version. If another service has this one, a name was resolved in two ways.
+            // One command yields one version. If another service's record has this version, a name was resolved in two
+            // ways, and only an explicit identity replaces an inferred one.
             if let Subject::Backend(_, backend) = subject
                 && let Some(other) = self.subject_of(version, backend)
             {
@@ -334,6 +342,8 @@ impl Overrides {
             };
             let identity = WireIdentity { service, is_inferred: record.is_inferred };
             let named = |name: &str| encode(WireSubject::Backend(name.to_owned(), address));
+            // A NAT backend goes into a list of its own, or a version without NAT would apply the override to every
+            // port of the address.
             if let Some(port) = port {
                 wire.nat.push(WireNatOverride { record: named(self.names.name(service)), identity, port });
                 continue;
@@ -430,6 +440,7 @@ impl Overrides {
             .cloned()
     }
 
+    /// Forgets the names of the services that are neither configured nor the subject of a record.
     fn prune_names(&mut self) {
         let service = |subject: &Subject| match subject {
             Subject::Backend(service, _) => Some(*service),

@@ -87,6 +87,7 @@ impl OverrideExchange {
         let overrides = Arc::make_mut(&mut self.overrides);
         let before: BTreeSet<Subject> = overrides.active(now).map(|(subject, _)| subject.clone()).collect();
         let Merged { changed, unresolved } = overrides.merge(now, received);
+        // Every exchange repeats the unresolved overrides, so only a change is reported.
         if !unresolved.is_empty() && unresolved != self.unresolved {
             let events = unresolved
                 .iter()
@@ -148,7 +149,7 @@ impl OverrideExchange {
         Arc::make_mut(&mut self.overrides).set_backends(backends);
     }
 
-    /// Has the overrides sent to all connected peers.
+    /// Schedules an exchange of the overrides with all connected peers.
     pub fn share(&mut self) {
         self.due.extend(&self.connected);
     }

@@ -19,7 +19,8 @@ enum Rank {
     Inactive(Version),
     /// A block, or an override of a backend that no service has.
     Expendable(Version),
-    /// Only concurrent requests exceed the limit with these. The newest goes, as if it had been refused.
+    /// An active override of a configured backend, a member or a site. Only concurrent requests exceed the limit with
+    /// these. The newest is evicted, as if it had been refused.
     InUse(Reverse<Version>),
 }
 
@@ -61,6 +62,7 @@ impl Overrides {
         self.prune_names();
     }
 
+    /// The record's place in the order of eviction. The lowest rank is evicted first.
     fn rank(&self, now: Instant, subject: &Subject, record: &Override) -> Rank {
         let is_absent = |backend| self.backends.as_ref().is_some_and(|backends| !backends.contains(&backend));
         match subject {

@@ -46,8 +46,9 @@ impl Override {
 }
 
 impl Overrides {
-    /// Restores the weights of the drains that have expired, and returns their subjects. Every member does so, in the name of
-    /// the drain's member, and any later request of an operator wins.
+    /// Restores the weights that expired drains had replaced, and returns their subjects.
+    ///
+    /// Every member does so, in the name of the member that set the drain. Any later request of an operator wins.
     pub(super) fn restore_weights(&mut self, now: Instant) -> Vec<Subject> {
         let expired =
             self.records.iter().filter(|(_, record)| record.replaced.is_some() && !record.is_active(now));
@@ -63,7 +64,8 @@ impl Overrides {
         subjects
     }
 
-    /// Adds the received weights to their drains. A drain that has come through a member before 0.8 lacks its weight until then.
+    /// Adds the received weights to the drains that replaced them. A member before 0.8 passes a drain on without its
+    /// weight, so the weight may arrive in a later exchange.
     pub(super) fn merge_replaced_weights(&mut self, now: Instant, mut received: Vec<WireReplacedWeight>) {
         received.sort_unstable_by_key(|one| one.drain);
         let drains = self.records.values_mut().filter(|record| record.value == OverrideValue::Drain);

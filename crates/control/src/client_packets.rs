@@ -25,16 +25,16 @@ struct Sample {
 }
 
 impl ClientPackets {
-    /// A packet has arrived after this time.
+    /// A time after which a client's packet has arrived, or `None` if none has been seen.
     pub const fn last(&self) -> Option<Instant> {
         self.last
     }
 
-    /// Takes the counts of the packets that the forwarder has handled, without pings and echoes, and of those that its links
-    /// have received.
+    /// Takes a sample of two packet counters. `forwarded` counts the packets that the forwarder has handled, without
+    /// pings and echoes, and `of_links` those that its interfaces have received.
     ///
-    /// Programs on the member's own host use the VIP too, also while the host is unplugged. So a packet counts only if the
-    /// links have received one in the same period, as part of a run. Without `of_links`, every packet counts.
+    /// Programs on the member's own host use the VIP too, also while the host is unplugged. So a packet counts only if
+    /// the links have received one in the same period, as part of a run. Without `of_links`, every packet counts.
     pub fn sample(&mut self, now: Instant, forwarded: u64, of_links: Option<u64>) {
         let Some(previous) = self.previous.replace(Sample { at: now, forwarded, of_links }) else { return };
         let received = match (previous.of_links, of_links) {
@@ -49,6 +49,7 @@ impl ClientPackets {
         let count = earlier.saturating_add(received);
         self.run = Some((now, count));
         if count >= MIN_RUN {
+            // The packets have arrived at some time since the previous sample, so only that time is certain.
             self.last = Some(previous.at);
         }
     }

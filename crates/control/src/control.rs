@@ -343,8 +343,10 @@ impl Control {
         self
     }
 
-    /// Takes over the sources that the earlier process held, by the state that it saved `age` ago. This also discards the
-    /// records that its absence has outdated, so call it before the first view.
+    /// Takes over the sources that the earlier process held for missing members. `age` is the time since that process
+    /// wrote `saved`.
+    ///
+    /// This also discards the records that the downtime has outdated, so call it before the first view.
     pub fn restore_holds(&mut self, now: Instant, saved: &SavedHolds, age: Duration) {
         self.with_context(now, |_, source_nat, context| source_nat.held.restore(context, saved, age));
     }
@@ -436,9 +438,12 @@ impl Control {
     /// 3. The transfers start last, when the replicator knows their receivers.
     pub fn handle_view(&mut self, now: Instant, view: Arc<View>) {
         let digest_changed = view.digest != self.view.digest;
+        // While the members change, a backup may not find a flow's backend by hashing, so records must not wait for a
+        // batch.
         if digest_changed || view.pending != self.view.pending || view.suspects() != self.view.suspects() {
             self.expedite(now);
         }
+        // These describe the outgoing view and its tables, so they are read before the view is replaced.
         let complete = !self.transferring && self.all_switched();
         let dropped = self.view.pending.is_some() && view.pending != self.view.pending;
         let planned_before = self.planner.rows.pending();
@@ -452,10 +457,12 @@ impl Control {
         let has_older_member = view.members.iter().any(|member| member.predates(Release::V0_5));
         self.scans.load.pinned.are_outdated |= self.planner.set_has_older_member(has_older_member);
         self.scans.load.pinned.share(now, self.settings.local, &view, &mut self.replicator);
+        // With source NAT, the owner acts on a server's FIN or RST only if all members know those rules.
         self.planner.follows_servers = !view.members.iter().any(|member| member.predates(Release::V0_6));
         let suspected = before.suspects();
         let resumed = self.resumed.take();
         let own = view.get(self.settings.local);
+        // `note_missing` needs to know since when this member has had its current backend lists.
         if let Some(backends) = own.map(|own| own.metadata.backends)
             && backends != self.backends.0
         {
@@ -484,11 +491,14 @@ impl Control {
         }
         self.preallocate_to_join();
         if change.as_ref().is_some_and(|change| change.departed) {
+            // Only packets that arrive after the loss show that this member is not the partitioned one.
             self.traffic.begin();
         }
         self.planner.note_suspected_sites(&view);
         let lost = change.as_ref().is_some_and(loses_members);
         let still = view.suspects();
+        // A missing member may have flows that it has not replicated. They can be recovered only by hashing over the
+        // backends that it used, so the planner keeps those slot tables for a while.
         if lost || !still.is_empty() {
             let newly = !still.is_subset(&suspected) || lost && suspected.is_empty();
             let agree = |id: &MemberId| {
@@ -497,7 +507,8 @@ impl Control {
             let agreed = self.backends.1.filter(|_| !still.is_empty() && still.iter().all(agree));
             self.planner.note_missing(now, newly, agreed);
             self.planner.note_lost_site(&before, &view);
-            // Members have different values of `replicate_after` while an operator changes it.
+            // The missing member may have had young flows. Members have different values of `replicate_after` while an
+            // operator changes it, so the peers' settings count too.
             if !self.settings.replicate_after.is_zero()
                 || before.members.iter().any(|member| member.metadata.has_young_flows)
             {
@@ -511,6 +522,7 @@ impl Control {
         if change.is_some() {
             self.calm_since = None;
         }
+        // Under traffic, members gossip new counts every second. A view that changes only those needs no new plan.
         let is_settled_changed = self.update_settled(now);
         let is_wait_changed = self.update_awaited_merge(now);
         if change.is_some()
@@ -527,6 +539,7 @@ impl Control {
             view.members.iter().map(|member| (member.id, self.planner.rows.slot_of(member.id))).collect();
         self.events.push_back(Event::Slots(slots));
         self.update_replicator_view(now);
+        // The earlier process may have owed probes to servers, and its queue is gone.
         if resumed.is_some() && self.planner.has_sources() {
             self.source_nat.probes.handle_restart(now, self.forwarder.timestamp());
         }
@@ -553,8 +566,8 @@ impl Control {
         self.report_if_due(now);
     }
 
-    /// Handles the loss of contact with all peers for half of the lease, after which they may take over this member's
-    /// rows.
+    /// Handles the loss of contact with all peers for half of the lease. The peers may then take over this member's
+    /// rows, so its records become stale.
     pub fn handle_isolation(&mut self, now: Instant) {
         // With two members, it is more likely that the other one is down.
         if self.view.members.len() > 2 {
@@ -565,6 +578,7 @@ impl Control {
     /// Handles a new stream to `peer`.
     pub fn handle_connected(&mut self, now: Instant, peer: MemberId) {
         self.replicator.handle_connected(now, peer);
+        // Records are ordered by creation time, so each member follows a peer's clock that is ahead.
         self.replicator.send_clock(peer, self.forwarder.timestamp());
         // The pins go ahead of any transfer, so that the peer has them before it owns a row.
         self.scans.load.pinned.handle_connected(peer);
@@ -581,6 +595,7 @@ impl Control {
         let applied = self.replicator.counters().applied;
         let (replicator, mut flows) = self.with_flows(now);
         let result = replicator.handle_data(now, &mut flows, from, bytes);
+        // A peer's records fill the flow table just as new flows do.
         if self.replicator.counters().applied > applied {
             self.make_room(now);
         }
@@ -588,8 +603,10 @@ impl Control {
         result
     }
 
-    /// Reports that the process was not paused for longer than `longest` since the last [`Self::handle_timeout`]. Any
-    /// further delay was this task's own work, during which peers had no reason to take over.
+    /// Caps the pause that the next [`Self::handle_timeout`] detects at `longest`, the longest time for which the whole
+    /// process stood still.
+    ///
+    /// Any further delay was this task's own work, during which peers had no reason to take over.
     pub fn limit_pause(&mut self, now: Instant, longest: Duration) {
         self.last_run = self
             .last_run
@@ -603,10 +620,12 @@ impl Control {
             .replace(now)
             .map(|last_run| now.saturating_duration_since(last_run))
             .unwrap_or_default();
+        // This step judges records by their idle times, so it must precede `handle_pause`, which changes them.
         self.with_context(now, |_, source_nat, context| source_nat.held.handle_timeout(context, still));
         if still >= PAUSE_THRESHOLD {
             self.handle_pause(still);
         }
+        // Peers may have taken over this member's rows during the pause, and have changed their records.
         if still >= STALE_AFTER {
             self.begin_stale_period(now);
         }
@@ -626,6 +645,7 @@ impl Control {
         }
         self.drain_replicator_events(now);
         self.run_timers(now);
+        // The pacer opens last, so that the next flush includes the records of this turn.
         self.pacer.handle_timeout(now);
     }
 
@@ -659,12 +679,14 @@ impl Control {
         services: &[Service],
         usable: &[Vec<RankedBackend>],
     ) -> Result<(), InstallError> {
+        // Pending events belong to the old services and backends, so they are handled first.
         self.take_events(now);
         let checkpoint = self.planner.checkpoint();
         self.planner.set_services(services);
         self.plan_usable(now, usable);
         if let Err(error) = self.forwarder.install(self.planner.plan()) {
             self.planner.roll_back(checkpoint);
+            // The rollback has also undone the pins that `plan_usable` gave the planner.
             self.scans.load.pinned.are_outdated = true;
             return Err(error);
         }
@@ -673,6 +695,7 @@ impl Control {
         Ok(())
     }
 
+    /// Updates what depends on the list of services, and brings the scans forward that the new list may affect.
     fn note_new_services(&mut self) {
         self.scans.terminated.forget_returned(&self.planner);
         self.linger = longest_linger(&self.planner);
@@ -700,6 +723,10 @@ impl Control {
         self.install();
     }
 
+    /// Gives the planner the backends for new flows, without installing its plan.
+    ///
+    /// A backup usually has no record of a half-open or young flow, and relies on the hash to find its backend. If the
+    /// flow's hash slot is about to get another backend, the flow is therefore replicated first.
     fn plan_usable(&mut self, now: Instant, usable: &[Vec<RankedBackend>]) {
         self.scans.load.pinned.are_outdated = true;
         self.scans.load.pinned.pass_to(&mut self.planner);
@@ -712,7 +739,8 @@ impl Control {
             let is_concerned = |record: &Record| changed.has(&self.planner, &record.key);
             let half_open: Vec<Record> =
                 self.forwarder.half_open().into_iter().filter(is_concerned).collect();
-            // A young flow that has ended may only be half closed.
+            // `expedite` has released the open young flows. One that has ended may only be half closed, so it needs a
+            // backup too.
             let ended: Vec<FlowVersion> = self
                 .forwarder
                 .young()
@@ -741,6 +769,7 @@ impl Control {
     /// usable, or its first new connections would be reset.
     pub fn end_evictions(&mut self, failed: &[FailedBackends]) {
         let ends = failed.iter().enumerate().filter(|(index, next)| self.planner.end_evictions(*index, next));
+        // `count` visits every service. `any` would stop at the first change.
         if ends.count() > 0 {
             self.install();
         }
@@ -754,6 +783,7 @@ impl Control {
         }
         if changed {
             self.install();
+            // A pin has no effect while its backend has failed.
             self.scans.load.pinned.are_outdated = true;
             self.apply_pins(now);
             self.scans.unconfirmed.set_recoveries(self.planner.recoveries());
@@ -780,6 +810,7 @@ impl Control {
             .into_iter()
             .enumerate()
             .filter(|(index, refuses)| self.planner.set_refusing(*index, *refuses));
+        // `count` visits every service. `any` would stop at the first change.
         if changes.count() > 0 {
             self.install();
         }
@@ -797,7 +828,8 @@ impl Control {
         }
     }
 
-    /// Has this member, once, close its records and remove its cache entries of these former backends of services.
+    /// Schedules one scan that marks the flows of these terminated backends as closing, and removes them from the flow
+    /// cache.
     pub fn end_flows_of(&mut self, backends: impl IntoIterator<Item = (ServiceKey, BackendId)>) {
         self.scans.terminated.add(backends);
     }
@@ -806,6 +838,7 @@ impl Control {
 
     /// The next frame for a peer. Do not call this while the peers' streams are full.
     pub fn poll_message(&mut self, now: Instant) -> Option<(MemberId, Vec<u8>)> {
+        // Frames leave in batches, once per flush interval, unless waiting would gain nothing.
         if !self.pacer.is_open(now) && !self.replicator.should_flush() {
             return None;
         }
@@ -836,6 +869,7 @@ impl Control {
     /// Installs the planner's forwarding plan in the forwarder.
     fn install(&mut self) {
         flow_table_access::install(&*self.forwarder, &self.planner, &mut self.events);
+        // A new plan discards the forwarder's picks, so they must be written again soon.
         self.scans.load.hurry();
     }
 
@@ -858,6 +892,8 @@ impl Control {
 
     /// Restarts the idle timers of established flows if an owner has gone and no row table change will follow. That
     /// happens when it was the last owner, or belonged to another side of a partition that had not merged yet.
+    ///
+    /// Only an owner knows the idle times of its flows, so this member's own timers could expire a flow that is in use.
     fn restart_idle_timers_if_unranked(&self, before: &View) {
         let is_last = self.view.ranked().next().is_none();
         let mut gone = before.members.iter().filter(|member| self.view.get(member.id).is_none());
@@ -876,6 +912,8 @@ impl Control {
     /// Reports readiness for the pending membership view once the transfers are done or stuck.
     fn report_if_due(&mut self, now: Instant) {
         let acked = self.replicator.transfers().map(|transfer| transfer.acked).sum();
+        // A peer at another site that gossip reaches but echoes do not is behind a cut link. Transfers to it get a
+        // shorter timeout, because no reconnection is to be expected.
         let is_beyond_cut = |id| {
             self.view.get(self.settings.local).zip(self.view.get(id)).is_some_and(|(own, peer)| {
                 peer.echo_failing
@@ -883,6 +921,7 @@ impl Control {
                     && crate::are_different_sites(&own.metadata.site, &peer.metadata.site)
             })
         };
+        // After an overload, the new holders lack records until the catch-up scan has replayed them.
         let is_caught_up = !self.scans.catch_up.is_active();
         let is_all_beyond_cut =
             is_caught_up && self.replicator.transfers().all(|transfer| is_beyond_cut(transfer.to));
@@ -913,6 +952,7 @@ impl Control {
         {
             return;
         }
+        // This call starts the comparison with the new holders, so it waits for all of the conditions above.
         if !self.final_comparison_done(now) || self.suspects() {
             return;
         }
@@ -942,6 +982,7 @@ impl Control {
         self.has_waiting_events || self.replicator.has_backlog()
     }
 
+    /// Whether every active peer has gossiped the digest of this member's view, and so uses the same row table.
     fn all_switched(&self) -> bool {
         self.view.lagging_peers(self.settings.local).next().is_none()
     }

@@ -16,6 +16,8 @@ pub(crate) fn next_picks(
     first: usize,
     count: usize,
 ) -> Vec<BackendId> {
+    // A backend's load is its connections per weight after one more pick, in fixed point. `turn` is its position in the
+    // order that breaks ties.
     let entry = |turn: usize, backend: &RankedBackend, connections: u64| {
         let load = (u128::from(connections + 1) << 64) / u128::from(backend.weight);
         Reverse((load, turn, connections))
@@ -25,7 +27,8 @@ pub(crate) fn next_picks(
     let has_unlimited = usable.iter().any(|backend| backend.weight > 0 && limit(&backend.id).is_none());
     let mut credits: Vec<Option<Credit>> =
         (0..usable.len()).map(|turn| limit(&in_turn(turn).id).filter(|_| has_unlimited)).collect();
-    // The backends that may be picked, and the others by the position in the list from which they may.
+    // `lightest` has the backends that may be picked now, by their load. `waiting` has the others, by the position in
+    // the list from which their credit allows a pick.
     let mut lightest = BinaryHeap::new();
     let mut waiting = BinaryHeap::new();
     let wait = |credit: Option<Credit>, turn: usize| {
@@ -44,6 +47,7 @@ pub(crate) fn next_picks(
         }
         let Some(Reverse((_, turn, connections))) = lightest.pop() else { break };
         picks.push(in_turn(turn).id);
+        // A limited backend has spent its credit on this pick.
         credits[turn] = credits[turn].and(Some(Credit::default()));
         waiting.push(Reverse((position + 1 + wait(credits[turn], turn), turn, connections + 1)));
     }
@@ -82,8 +86,8 @@ pub(crate) fn sum_of_weights(usable: &[RankedBackend]) -> u64 {
     usable.iter().map(|backend| u64::from(backend.weight)).sum()
 }
 
-/// Returns the position among `backends` at which the member with this rank breaks ties. Members that began at the same
-/// backend would all give it their odd connections.
+/// Returns the position among `backends` at which the member with this `rank` begins to break ties. If all members
+/// began at the same backend, it would get the remainder of each member's connections.
 pub(crate) const fn first_backend(rank: usize, members: usize, backends: usize) -> usize {
     if members < backends { rank * backends / members } else { rank }
 }

@@ -52,6 +52,7 @@ impl NatReplyExchange {
             if let Some((_, seen_at)) = self.lists.get_mut(digest) {
                 *seen_at = now;
             } else if self.own_digest == Some(*digest) {
+                // The peer has our list. It is stored too, because ours may change while the peer's does not.
                 self.lists.insert(*digest, (Arc::clone(&self.own), now));
                 self.has_changed = true;
             } else {
@@ -96,7 +97,7 @@ impl NatReplyExchange {
     }
 }
 
-/// Builds of other compilers may compute another digest for the same list, which only costs a request.
+/// Hashes a list. A build by another compiler may compute another digest for the same list, which only costs a request.
 fn digest(list: &[NatReply]) -> u32 {
     let mut hasher = SipHasher24::new();
     list.hash(&mut hasher);

@@ -131,7 +131,7 @@ impl Traffic {
         !self.is_steady(now) || self.of_links.is_some_and(|arrivals| !arrivals.is_steady(now))
     }
 
-    /// Whether packets have arrived for [`GUARD_TIME`].
+    /// Whether the forwarder has handled packets for [`GUARD_TIME`].
     pub(crate) fn is_steady(&self, now: Instant) -> bool {
         self.forwarded.is_steady(now)
     }
@@ -151,6 +151,7 @@ struct Arrivals {
 }
 
 impl Arrivals {
+    /// Takes the current count. A run of arrivals ends once the count has not changed for [`TRAFFIC_TIMEOUT`].
     fn sample(&mut self, now: Instant, packets: u64) {
         if packets != self.packets {
             self.packets = packets;

@@ -58,7 +58,9 @@ impl Pins {
         self.pins.is_empty()
     }
 
-    /// Handles a flow of this member that needs the pin `wanted`. `is_pinnable` tells the backends that can have pins.
+    /// Pins a slot for a flow of this member, or renews its pin. `is_pinnable` says which backends can have pins.
+    ///
+    /// An existing pin on another backend stays, unless that backend has failed.
     pub(crate) fn handle_flow(
         &mut self,
         (space, slot): (SlotSpace, u16),
@@ -69,6 +71,7 @@ impl Pins {
         let pins = self.pins.entry(space).or_default();
         let until = wanted.until + slack;
         match pins.get_mut(&slot) {
+            // Each renewal is sent to all peers, so a pin is renewed only once half of its slack is used up.
             Some(pin) if pin.backend == wanted.backend && pin.until < wanted.until + slack / 2 => {
                 pin.until = until
             }
@@ -95,6 +98,7 @@ impl Pins {
         let space = (service, prefix);
         let (address, port, method, family) = backend;
         let backend = BackendId { address, port, method, family };
+        // The lower rank wins: a pin on a working backend, then the earlier pin, then the lower backend.
         let rank = |pin: &Pin| (!is_pinnable(&service, &pin.backend), pin.since, pin.backend);
         let released_at = self.released_at(&space);
         let pins = self.pins.entry(space).or_default();
@@ -105,8 +109,9 @@ impl Pins {
                     ours.since = ours.since.min(since);
                     ours.until = ours.until.max(theirs.until);
                 }
-                // The member that created our pin may have failed before it reached that peer. If the peer's backend has
-                // failed only here, an answer would be answered in turn.
+                // Our pin wins, and the peer may lack it, because its creator may have failed before reaching that
+                // peer. It is sent only if it is also the earlier one. If it wins only because the peer's backend has
+                // failed here, the two members would answer each other for ever.
                 Some(ours) if rank(ours) < rank(&theirs) => {
                     if ours.precedes(&theirs) {
                         self.unsent.insert((space, slot));
@@ -114,7 +119,8 @@ impl Pins {
                     self.rivals.insert((space, slot), theirs);
                 }
                 _ => {
-                    // A pin that has lost to an earlier one on a usable backend is void on all members that agree.
+                    // If our pin was the earlier one, it has lost only because its backend has failed, so it stays as
+                    // the rival. A later pin is void on all members that agree on the backends' health.
                     match pins.insert(slot, theirs) {
                         Some(replaced) if replaced.precedes(&theirs) => {
                             self.rivals.insert((space, slot), replaced)
@@ -205,6 +211,7 @@ impl Pins {
     }
 }
 
+/// Groups the unexpired pins by service and backend, into lists that each fit one message.
 fn lists(now: Instant, pins: impl Iterator<Item = (SlotSpace, u16, Pin)>) -> Vec<PinList> {
     let mut grouped = BTreeMap::<_, Vec<_>>::new();
     for (space, slot, pin) in pins.filter(|(.., pin)| now < pin.until) {

@@ -21,8 +21,8 @@ use phalanx_membership::Digest;
 /// takes to detect a lost connection (6 s) and reconnect.
 pub const STUCK_AFTER: Duration = Duration::from_secs(10);
 
-/// The same for transfers that all go across a cut link between sites. No reconnection is to be expected, and the time only
-/// allows for a joiner whose first echoes were lost.
+/// Replaces [`STUCK_AFTER`] if all transfers go across a cut link between sites. No reconnection is to be expected, and
+/// the time only allows for a joiner whose first echoes were lost.
 const CUT_OFF_AFTER: Duration = Duration::from_secs(2);
 
 /// This member's progress in a planned change. The module documentation has the state diagram.

@@ -68,7 +68,8 @@ impl Plan {
             |backend, of: &dyn Fn(Load) -> u64| members.iter().map(|member| of(load(member, backend))).sum();
         let active: Vec<u64> = weights.iter().map(|(backend, _)| sum(backend, &|load| load.active)).collect();
         let shares = shares(weights, &active);
-        // Connections come and go, and least connections itself leaves a difference of one for each member.
+        // Small differences are not worth an eviction. Connections come and go, and least connections itself leaves a
+        // difference of one for each member.
         let noise = |share: u64| (members.len() as u64).clamp(share / 20, share / 10);
         let is_even =
             active.iter().zip(&shares).all(|(active, share)| active.abs_diff(*share) <= noise(*share));
@@ -81,6 +82,8 @@ impl Plan {
                 Victims::Surplus if is_even => 0,
                 Victims::Surplus => active.saturating_sub(share),
             };
+            // Each member evicts in proportion to its flows. Dividing what is left each time makes the rounded parts
+            // add up.
             let mut left = evicts;
             for (member, quotas) in members.iter().zip(&mut quotas) {
                 let own = evictable(load(member, backend));
@@ -100,7 +103,7 @@ impl Plan {
     }
 }
 
-/// Divides the flows by weight. The fullest backends keep those that do not divide.
+/// Divides the total of `active` flows by weight. The remainder of the division stays on the fullest backends.
 fn shares(weights: &[(BackendKey, u32)], active: &[u64]) -> Vec<u64> {
     let total: u64 = active.iter().sum();
     let all_weights = weights.iter().map(|(_, weight)| u64::from(*weight)).sum::<u64>().max(1);

@@ -36,12 +36,13 @@ impl SlowStart {
         for (service, length, usable) in services {
             let Some(length) = length else { continue };
             let known = before.remove(&service);
+            // The beginning of the ramp for a backend that has just become usable, or `None` if it gets no ramp.
             let if_new = known.as_ref().filter(|_| is_active).map(|known| beginning(now, length, known));
             let known = known.unwrap_or_default();
             let began = |id| known.get(id).copied().unwrap_or(if_new).filter(|began| now < *began + length);
             let ramps: HashMap<_, _> =
                 usable.iter().map(|backend| (backend.id, began(&backend.id))).collect();
-            // A tenth of a small weight would round to nothing.
+            // A tenth of a small weight would round to nothing, so all weights are then scaled up by ten instead.
             let is_coarse =
                 usable.iter().any(|backend| ramps[&backend.id].is_some() && backend.weight % 10 != 0);
             for backend in usable {
@@ -65,6 +66,8 @@ impl SlowStart {
         &self.percents
     }
 
+    /// Returns the tenths of its weight that a backend has in a ramp that `began` then. Also notes when the next step
+    /// is due.
     fn step(&mut self, now: Instant, began: Instant, length: Duration) -> u32 {
         let part = length / STEPS.len() as u32;
         let index = ((now - began).as_nanos() / part.as_nanos()).min(STEPS.len() as u128 - 1) as u32;
@@ -74,8 +77,8 @@ impl SlowStart {
     }
 }
 
-/// Returns the beginning of a new ramp. Backends that start together, as after an outage, share one: whichever was a step
-/// ahead would get most connections, although it is just as cold.
+/// Returns the beginning of a new ramp. Backends that start together, as after an outage, share one ramp. Otherwise the
+/// one that is a step ahead would get most connections, although it is just as cold.
 fn beginning(now: Instant, length: Duration, others: &HashMap<BackendId, Option<Instant>>) -> Instant {
     let earliest = others.values().min().copied().flatten();
     earliest.filter(|began| now < *began + length / STEPS.len() as u32).unwrap_or(now)

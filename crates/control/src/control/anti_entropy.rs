@@ -99,6 +99,7 @@ impl Repair {
         self.scan.is_some()
     }
 
+    /// Queues a peer's digests until a scan has computed this member's own.
     pub(super) fn handle_digests(&mut self, from: MemberId, digests: Digests) {
         // A peer's new round supersedes one that a backlog has kept us from answering.
         let is_superseded = |known: &Digests| known.former == digests.former && known.round != digests.round;
@@ -121,7 +122,9 @@ impl Repair {
         self.next = Some(self.next.map_or(soon, |next| next.min(soon)));
     }
 
-    /// Handles a peer's reply. Returns the flows that it is now known to hold, once its comparison is complete.
+    /// Handles a peer's reply to our digests, which lists the `rows` that differ.
+    ///
+    /// After the last reply of a comparison, returns the flows that the peer is now known to hold.
     fn handle_differing(&mut self, from: MemberId, round: u64, rows: Vec<u32>) -> Option<Vec<FlowVersion>> {
         if let Some((final_round, missing, _)) = &mut self.final_round
             && *final_round == round
@@ -179,12 +182,14 @@ impl Repair {
         }
     }
 
-    /// Replies to all queued digests.
+    /// Compares each peer's queued digests with `summary`, and replies with the rows that differ.
     fn answer_digests(&mut self, context: &mut Context<'_>, summary: &RowSummary) {
         let local = context.settings.local;
         let table = context.planner.rows.current();
         for (from, digests) in std::mem::take(&mut self.asked) {
             let range = digests.first..=digests.last;
+            // A previous holder asks about any row that this member holds now. An owner asks about the rows in which
+            // this member is its backup.
             let concerns = |row: &u32| {
                 let holders = table.holders(*row);
                 if digests.former {
@@ -196,6 +201,8 @@ impl Repair {
             let theirs = digests.rows.iter().filter(|(row, ..)| concerns(row));
             let theirs: BTreeMap<u32, RowDigest> =
                 theirs.map(|&(row, count, sum)| (row, RowDigest { count, sum })).collect();
+            // A previous holder only wants to know whether we lack its records. An owner also needs the rows in which
+            // only we have any.
             let ours = if digests.former {
                 summary.digests(theirs.keys().copied(), true)
             } else {
@@ -206,6 +213,7 @@ impl Repair {
             rows.truncate(phalanx_replication::codec::MAX_ROWS);
             self.counters.rows += rows.len() as u64;
             context.replicator.answer(from, digests.round, rows.clone());
+            // A previous holder is about to drop its records, so only an owner is sent ours.
             if !digests.former {
                 self.note_differing(from, rows);
             }
@@ -214,7 +222,8 @@ impl Repair {
 }
 
 impl Scan for Repair {
-    /// Begins to send the differing rows, or else a summary if a peer has asked or a comparison is due.
+    /// Continues the scan in progress, or begins one. It sends the records of differing rows first, and otherwise
+    /// computes digests if a peer has asked or a comparison is due.
     fn schedule(&mut self, context: &mut Context<'_>) -> Step {
         let now = context.now;
         self.summary.take_if(|(_, until)| *until <= now);
@@ -230,7 +239,7 @@ impl Scan for Repair {
             Some(Purpose::Summarize(_)) => Step::Continue,
             Some(Purpose::Send(_)) if has_full_transfers(context) => Step::Wait,
             Some(Purpose::Send(_)) => Step::Continue,
-            // Differing rows come first, so that a stream of questions cannot hold them up.
+            // Differing rows come first, so that a stream of peers' digests cannot hold them up.
             None if !self.differing.is_empty() && !has_full_transfers(context) => {
                 self.scan = Some(Purpose::Send(std::mem::take(&mut self.differing)));
                 Step::Begin
@@ -273,7 +282,8 @@ impl Scan for Repair {
         }
         let Some((mut summary, until)) = self.summary.take() else { return };
         self.answer_digests(context, &summary);
-        // Join a peer's round if ours is near, so that one scan serves both.
+        // A large table is expensive to scan. If a peer's round has caused this scan and ours is near, ours starts
+        // early, so that one scan serves both.
         let interval = REPAIR_EVERY.max(INTERVAL_PER_RECORD * summary.records());
         let is_large = summary.records() as usize > context.settings.scan_slice;
         let early_by = if is_large && !context.activity.is_changing { interval / 2 } else { Duration::ZERO };
@@ -290,6 +300,7 @@ impl Scan for Repair {
 }
 
 impl Control {
+    /// Handles a peer's reply to our digests, and tells the replicator which flows the comparison has shown it to hold.
     pub(super) fn handle_differing(&mut self, now: Instant, from: MemberId, round: u64, rows: Vec<u32>) {
         if let Some(held) = self.scans.repair.handle_differing(from, round, rows) {
             let (replicator, mut flows) = self.with_flows(now);
@@ -314,6 +325,7 @@ impl Control {
             }
             return false;
         }
+        // No final comparison is running. Start one, for the records of the rows that this member no longer holds.
         let local = self.settings.local;
         let table = self.planner.rows.current();
         let mut lost: BTreeMap<MemberId, Vec<Record>> =
@@ -351,6 +363,7 @@ const fn may_compare(context: &Context<'_>) -> bool {
     !context.activity.is_transferring && context.view.pending.is_none() && context.activity.have_all_switched
 }
 
+/// Whether so many records await their acknowledgement that repair must not queue more.
 fn has_full_transfers(context: &Context<'_>) -> bool {
     context.replicator.transfers().map(|transfer| transfer.total - transfer.acked).sum::<usize>() > MAX_UNSENT
 }
@@ -362,6 +375,8 @@ fn compares_closing_flows(context: &Context<'_>) -> bool {
     context.activity.is_changing || context.view.members.iter().any(|member| member.predates(Release::V0_3))
 }
 
+/// Adds one slice of records to the rows' digests. Also notes this member's unprotected flows, which a backup's
+/// matching digest will acknowledge.
 fn summarize(context: &Context<'_>, summary: &mut RowSummary, records: &[Record]) {
     let includes_closing = compares_closing_flows(context);
     let table = context.planner.rows.current();

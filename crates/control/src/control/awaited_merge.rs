@@ -17,13 +17,16 @@ struct Facts {
     has_steady_traffic: bool,
 }
 
-/// A survivor that was not cut off itself never waits.
+/// Whether the member must drop the SYNs of services with source NAT until it has merged with its peers.
+///
+/// The wait begins while the member is cut off, and outlasts the cut. A survivor that was not cut off itself never
+/// waits.
 const fn awaits_merge(has_waited: bool, facts: Facts) -> bool {
     facts.is_apart && !facts.has_steady_traffic && (has_waited || facts.is_cut_off)
 }
 
 impl Control {
-    /// Passes the current state to the planner. Returns whether the forwarding plan has changed.
+    /// Tells the planner whether this member awaits a merge. Returns whether the forwarding plan has changed.
     pub(super) fn update_awaited_merge(&mut self, now: Instant) -> bool {
         let held = &self.source_nat.held;
         let in_force = || self.view.members.iter().filter(|member| member.is_in_force());

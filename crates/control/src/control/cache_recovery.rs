@@ -39,6 +39,7 @@ impl Control {
     /// Handles departed members: sends cached flows that lost all their holders (owner and backups) to the new holders,
     /// and flushes the flows that the departed members owned.
     pub(super) fn offer_cached(&mut self, now: Instant, old: &Arc<TableRanking>, change: &Change<'_>) {
+        // An earlier loss may have flushed entries that this loss needs, so its snapshot is extended.
         let mut kept = self.cache_snapshot.take().unwrap_or_else(|| CacheSnapshot {
             at: now,
             base: Arc::clone(old),
@@ -49,11 +50,13 @@ impl Control {
         }
         kept.at = now;
         let cached = self.flush_departed(change, &kept.base);
-        // A flow cache is not notified of a reused tuple, so an ended record must not override a recovered one of the
-        // next connection. An idle record from a cache fill may have ended unnoticed.
+        // Only records that are surely current are offered. A flow cache is not notified of a reused tuple, so an ended
+        // record could override a recovered one of the next connection. An idle record from a cache fill may have ended
+        // unnoticed.
         let counts = |record: &Record| record.state.is_live() && (self.settings.cache || !is_idle(record));
         kept.records.extend(cached.into_iter().map(|record| (record.key, record)));
         kept.records.retain(|_, record| counts(record));
+        // The table from before the first loss shows which flows have lost all their holders.
         let change = Change { old: &*kept.base, ..*change };
         let mut records: Vec<Record> = kept.records.values().copied().collect();
         records.sort_by_key(|record| record.key);
@@ -70,9 +73,10 @@ impl Control {
         self.cache_snapshot = Some(kept);
     }
 
-    /// Returns the flow cache's content, and with `flush_on_leave` flushes the flows that departed members owned. Fresh
-    /// (recently used) entries stay (rule 1). So do entries that no member would send again: those of other owners, and
-    /// those without a reachable holder in `base`.
+    /// Returns the flow cache's content. With `flush_on_leave`, it also flushes the flows that departed members owned.
+    ///
+    /// Fresh (recently used) entries stay (rule 1). So do entries that no member would send again: those of other
+    /// owners, and those without a reachable holder in `base`.
     fn flush_departed(&self, change: &Change<'_>, base: &TableRanking) -> Vec<Record> {
         let cached = self.forwarder.cached();
         if self.settings.flush_on_leave && self.settings.cache {

@@ -71,7 +71,8 @@ impl Scan for CatchUp {
     /// Replicates the unprotected flows.
     fn handle_slice(&mut self, context: &mut Context<'_>, records: &[Record]) {
         let Some(running) = &mut self.running else { return };
-        // The flag says nothing about the members that a planned change will make holders.
+        // `PROTECTED` says nothing about the members that a planned change will make holders, so during one all records
+        // are replayed.
         let replays_all = context.view.pending.is_some();
         let is_missed = |record: &&Record| {
             replays_all

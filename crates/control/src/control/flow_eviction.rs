@@ -33,10 +33,11 @@ struct Queue {
 }
 
 impl Control {
-    /// Evicts `flows` in their order, evenly over `length`, in place of the service's that still wait.
+    /// Evicts `flows` in their order, spread evenly over `length`. They replace any of the service's flows that still
+    /// wait for their eviction.
     ///
-    /// With `needs_picks`, the service balances by least connections meanwhile. The hash would send most clients back to
-    /// a full backend.
+    /// With `needs_picks`, the service balances by least connections meanwhile. The hash would send most clients back
+    /// to a full backend.
     pub fn evict(
         &mut self,
         now: Instant,
@@ -63,9 +64,11 @@ impl Control {
         self.evictions.0.iter().map(|(service, queue)| (*service, queue.flows.len() as u64)).collect()
     }
 
+    /// Evicts the queued flows whose time has come.
     pub(super) fn evict_flows_if_due(&mut self, now: Instant) {
         let mut due = Vec::new();
         self.evictions.0.retain(|_, queue| {
+            // Without this limit, all evictions that a pause has delayed would happen at once.
             queue.next = queue.next.max(now.checked_sub(MAX_BACKLOG).unwrap_or(now));
             while queue.next <= now
                 && let Some(flow) = queue.flows.pop_front()
@@ -80,7 +83,8 @@ impl Control {
         }
     }
 
-    /// Marks the flow, unless it has ended or moved since it was selected.
+    /// Marks a flow as evicted and replicates the mark, unless the flow has ended, or has changed its backend or owner
+    /// since it was selected.
     fn evict_flow(&mut self, now: Instant, selected: &Record) {
         let is_same = |current: &Record| {
             current.is_active()
@@ -95,7 +99,9 @@ impl Control {
             return;
         }
         self.replay(now, evicted);
+        // Cached copies lack the mark, and would go on forwarding the flow.
         self.replicator.invalidate_reused_tuple(&evicted);
+        // Only a segment of the client can be answered with a RST, so a silent client is probed.
         if evicted.key.protocol == TCP {
             self.scans.probes.add(evicted);
         }

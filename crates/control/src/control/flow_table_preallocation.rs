@@ -49,6 +49,7 @@ impl Control {
         }
     }
 
+    /// Reports [`Event::Preallocated`] once the forwarder has the memory that the join needs.
     pub(super) fn report_if_preallocated(&mut self) {
         if matches!(self.preallocation, Preallocation::For(_)) && self.forwarder.is_preallocated() {
             self.preallocation = Preallocation::Done;

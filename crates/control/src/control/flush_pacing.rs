@@ -69,12 +69,12 @@ impl FlushPacer {
         self.site_delay = delay.min(MAX_SITE_DELAY);
     }
 
-    /// Opens at once if the event is urgent, unless the backups are at a distant site.
+    /// Lets frames leave at once if the event is urgent, unless the backups are at a distant site.
     pub(super) fn note_event(&mut self, now: Instant, event: &FlowEvent) {
         match event.kind {
             // Further retries are likely, and polling for them costs less than a wake-up for each.
             FlowEventKind::Refused | FlowEventKind::Occupied => self.urgent_until = Some(now + BUSY_FOR),
-            // For a cache fill, `urgent` has another meaning.
+            // For a cache fill, `urgent` only means that the flow's packets arrive by several paths.
             FlowEventKind::CacheFill => {}
             _ if event.urgent && self.site_delay <= URGENT_POLL_INTERVAL => {
                 self.closed_until = None;
@@ -84,7 +84,8 @@ impl FlushPacer {
         }
     }
 
-    /// Opens if the interval has passed. Call this after polling the forwarder, so that the flush includes its events.
+    /// Lets frames leave if the flush interval has passed. Call this after polling the forwarder, so that the flush
+    /// includes its events.
     pub(super) fn handle_timeout(&mut self, now: Instant) {
         self.closed_until.take_if(|until| *until <= now);
     }
@@ -93,7 +94,7 @@ impl FlushPacer {
         self.has_sent = true;
     }
 
-    /// Closes for `interval` if the flush sent anything.
+    /// Holds further frames back for `interval`, if this flush has sent anything.
     pub(super) fn end_flush(&mut self, now: Instant, interval: Duration) {
         if std::mem::take(&mut self.has_sent) && interval > URGENT_POLL_INTERVAL {
             self.closed_until = Some(now + interval);
@@ -109,6 +110,8 @@ impl Control {
         }
     }
 
+    /// The time for which frames are held back: the configured interval, or the delay to the nearest site if that is
+    /// longer.
     pub(super) fn flush_interval(&self) -> Duration {
         self.settings.flush_interval.max(self.pacer.site_delay)
     }
@@ -124,6 +127,8 @@ impl Control {
         let is_busy = self.transferring || self.last_activity.is_some_and(|at| at >= last_run);
         let idle =
             if self.pacer.is_expedited(last_run) { CHANGING_POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
+        // A wake-up costs more than an event's work. So a busy member polls, and wakes early only for a SYN that it
+        // must repeat. An idle member sleeps until the next event.
         match self.work_interval().or_else(|| is_busy.then(|| self.busy_poll_interval())) {
             Some(interval) if interval <= URGENT_POLL_INTERVAL => Sleep { interval, wake_on: None },
             Some(interval) => Sleep { interval: interval.min(idle), wake_on: Some(WakeOn::FailedSyn) },

@@ -56,8 +56,8 @@ impl Leave {
         }
     }
 
-    /// Whether the flow cache is closed. A departed member can no longer report the packets that it forwards, so from
-    /// here on they must go through their owners.
+    /// Whether the member has stopped using its flow cache. A departed member can no longer report the packets that it
+    /// forwards, so from here on they must go through their owners.
     pub(super) const fn is_over(self) -> bool {
         matches!(self, Self::Ready { .. } | Self::Gone)
     }
@@ -75,6 +75,7 @@ impl Control {
         self.leave = self.leave.after_request(now);
     }
 
+    /// Advances the leave through the states in the module's diagram.
     pub(super) fn leave_if_due(&mut self, now: Instant) {
         let local = self.view.get(self.settings.local);
         let is_unranked = local.is_some_and(|local| local.state == MemberState::Leaving);
@@ -87,6 +88,7 @@ impl Control {
         {
             let grace = if self.view.ranked().next().is_some() { LEAVE_GRACE } else { Duration::ZERO };
             self.leave = Leave::Ready { since: Some(since), at: now + grace };
+            // This member can no longer report cached flows, so their packets must go through their owners.
             self.forwarder.flush_cache();
         }
         if matches!(self.leave, Leave::Ready { at, .. } if at <= now) {

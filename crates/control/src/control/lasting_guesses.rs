@@ -41,8 +41,10 @@ impl Control {
         }
     }
 
-    /// Suspends the frozen slot tables while `evicted` grows: the ACK of an evicted SYN needs the current table. The SYN
-    /// flood guard needs no such care, because it records every SYN of a slot that differs.
+    /// Suspends the frozen slot tables during a flood. `evicted` is the forwarder's count of evicted half-open records.
+    ///
+    /// The ACK of an evicted SYN has no record, and needs the current table. The SYN flood guard needs no such care,
+    /// because it records every SYN of a slot that differs.
     pub(super) fn note_evictions(&mut self, now: Instant, evicted: u64) {
         if evicted > self.guesses.evicted.0 {
             self.guesses.evicted = (evicted, Some(now));

@@ -55,8 +55,8 @@ impl Scan for NatRetention {
 }
 
 impl Control {
-    /// This member's list of NAT reply entries, for its peers: the configured NAT backends, and others while its records
-    /// may use them. The [`Arc`] changes only with the content.
+    /// This member's list of NAT reply entries, for its peers. It has the configured NAT backends, and any others that
+    /// this member's records may still use. The [`Arc`] changes only with the content.
     pub fn nat_replies(&self) -> Arc<[NatReply]> {
         Arc::clone(self.planner.own_nat_replies())
     }

@@ -56,8 +56,10 @@ struct ServicePicks {
     reconnects: Option<Reconnects>,
 }
 
-/// The connections that a rebalance evicts at this member. They count as load until their clients are back. Those reach a random
-/// owner, which would otherwise return any beyond its own evictions to the backends that they have left.
+/// The connections that a rebalance evicts at this member. They count as load until their clients have reconnected.
+///
+/// A client reconnects to a random owner, so this member may get more clients than it has evicted. Without this load it
+/// would send the surplus back to the backends that they have left.
 #[derive(Debug)]
 struct Reconnects {
     evicted: Counts,
@@ -66,11 +68,13 @@ struct Reconnects {
 }
 
 impl ServicePicks {
+    /// The backend's connections, including evicted ones whose clients have not reconnected yet.
     fn load(&self, backend: &BackendId) -> u64 {
         let evicted = self.reconnects.as_ref().and_then(|reconnects| reconnects.evicted.get(backend));
         self.counts.get(backend).into_iter().chain(evicted).sum()
     }
 
+    /// Counts the picks that SYNs have `taken` as connections, and updates each backend's credit.
     fn handle_taken(&mut self, taken: &[BackendId], usable: &[RankedBackend]) {
         if let Some(reconnects) = &mut self.reconnects {
             reconnects.picks_left = reconnects.picks_left.saturating_sub(taken.len());
@@ -87,7 +91,7 @@ impl ServicePicks {
             (*id, before.after(own.get(id).copied().unwrap_or(0), taken.len(), *weight, all_weights))
         };
         self.credits = usable.iter().map(credit).collect();
-        // A backend that returns has passed its checks since.
+        // Forget the stalls of unusable backends. One that becomes usable again has passed its checks since.
         self.handshakes.retain(|id| self.credits.contains_key(id));
     }
 }
@@ -97,15 +101,15 @@ fn has_suspect(view: &View) -> bool {
 }
 
 impl PickLists {
-    /// Notes that `view` has been replaced.
+    /// Notes that `view` has been replaced. If it had a suspect, picks stay off for [`SYN_RETRANSMITTED_WITHIN`].
     pub(super) fn note_end_of(&mut self, now: Instant, view: &View) {
         if has_suspect(view) {
             self.last_suspicion = Some(now);
         }
     }
 
-    /// Whether a SYN may have a record that only one of its holders knows. The other may get its retransmission,
-    /// and only the hash makes both choose the same backend.
+    /// Whether a SYN may have a record that only one of its holders knows, because a member is or was just suspected.
+    /// The other holder may get the retransmitted SYN, and only the hash makes both choose the same backend.
     fn may_miss_records(&self, now: Instant, view: &View) -> bool {
         has_suspect(view) || self.last_suspicion.is_some_and(|at| now < at + SYN_RETRANSMITTED_WITHIN)
     }
@@ -115,7 +119,8 @@ impl PickLists {
         self.last_taken.is_some_and(|at| now < at + DECIDED_WITHIN)
     }
 
-    /// Prepares for the clients of `flows`, which a rebalance evicts from `timestamp` on, to reconnect before `until`.
+    /// Prepares for a rebalance, which evicts `flows` from `timestamp` on. Their clients are expected to reconnect
+    /// before `until`.
     pub(super) fn expect_reconnects(
         &mut self,
         service: ServiceKey,
@@ -131,7 +136,8 @@ impl PickLists {
         // The number of clients that reach this member rarely exceeds its mean by two standard deviations.
         picks.reconnects =
             Some(Reconnects { evicted, picks_left: flows.len() + 2 * flows.len().isqrt(), until });
-        // A server that has crashed and returned is still stalled if no client has come since.
+        // A server that has crashed and returned would still count as stalled if no client has reached it since, and
+        // would get no more than its share.
         picks.handshakes.restart(timestamp);
         picks.list = None;
     }
@@ -156,7 +162,8 @@ impl PickLists {
         }
     }
 
-    /// Looks for overdue handshakes. A scan of the whole flow table would find them too late.
+    /// Reads the half-open records to find overdue handshakes, and reports each backend that has just stalled. A scan
+    /// of the whole flow table would find them too late.
     pub(super) fn watch_handshakes(&mut self, context: &mut Context<'_>) {
         let now = context.now;
         if !self.awaits_handshakes(now) || self.next_reading.is_some_and(|next| now < next) {
@@ -185,15 +192,18 @@ impl PickLists {
         self.services.values_mut().for_each(|service| service.counts.clone_from(&service.next_counts));
     }
 
-    /// Adds the picks that SYNs have taken since the last call to the counts.
+    /// Finds the picks that SYNs have taken since the last call, and counts them as connections.
     pub(super) fn count_taken(&mut self, context: &Context<'_>) {
+        // Rebuilding the map drops the services that no longer have picks.
         let mut before = std::mem::take(&mut self.services);
         for (index, key, usable) in context.planner.services_with_picks() {
             let mut service = before.remove(&key).unwrap_or_default();
             let left = context.forwarder.picks_left(index);
+            // A new forwarding plan has discarded the list.
             if left.is_none() {
                 service.list = None;
             }
+            // The forwarder takes picks from the front, so the number left shows which ones are gone.
             if let Some((list, left)) = service.list.as_mut().zip(left)
                 && left < list.len()
             {
@@ -224,7 +234,8 @@ impl PickLists {
             let Some(picks) = service.and_then(|service| self.services.get_mut(&service.key())) else {
                 continue;
             };
-            // The client's ACK may have passed only the other holder.
+            // The client's ACK may have passed only the other holder, so that no event here has shown the handshake
+            // complete.
             picks.handshakes.handle_record(record, false);
             if owner(&*table, record) == Some(context.settings.local)
                 && !picks.handshakes.is_overdue(record)
@@ -235,12 +246,13 @@ impl PickLists {
         }
     }
 
-    /// Replaces each list that is outdated.
+    /// Computes a new list of picks for each service whose list is outdated, and writes it to the forwarder.
     pub(super) fn write(&mut self, context: &Context<'_>) {
         if self.services.is_empty() {
             return;
         }
-        // A connection off its hashed backend depends on its record, so every member must find that, and keep it.
+        // A connection off its hashed backend depends on its record. Unless every member can find that record and keep
+        // it, the list is empty, and new connections are hashed.
         let is_safe = context.activity.have_all_switched
             && !self.may_miss_records(context.now, context.view)
             && !context.planner.is_flooded()
@@ -250,6 +262,7 @@ impl PickLists {
         for (index, key, usable) in context.planner.services_with_picks() {
             let Some(service) = self.services.get_mut(&key) else { continue };
             let length = if is_safe { MAX_PICKS } else { 0 };
+            // A backend that refuses its clients has few connections, and would otherwise get most picks.
             let is_limited =
                 |id: &BackendId| service.handshakes.is_stalled(id) || self.failing.contains(&(key, *id));
             let limited: Vec<BackendId> =
@@ -262,7 +275,8 @@ impl PickLists {
             }
             let mut usable = usable.to_vec();
             usable.sort_unstable_by_key(|backend| backend.id);
-            // Otherwise the only connection of each of many services would go to the same backend.
+            // Each service breaks ties from another backend. Otherwise the only connection of each of many services
+            // would go to the same one.
             let of_service =
                 usize::from(key.port) + usize::from(phalanx_flow::key::octets(key.address).0[15]);
             let first = of_service + first_backend(rank, owners.len().max(1), usable.len());

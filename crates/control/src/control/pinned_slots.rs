@@ -33,7 +33,7 @@ pub(super) struct PinnedSlots {
     counts: Arc<PinCounts>,
     /// The services, their backends or the members have changed since the planner last got the pins.
     pub(super) are_outdated: bool,
-    /// The same since the pins were last reviewed.
+    /// The services, their backends or the members have changed since the pins were last reviewed.
     needs_review: bool,
 }
 
@@ -93,11 +93,14 @@ impl PinnedSlots {
                 continue;
             };
             let slot = planner.slot(&record.key);
+            // An open connection keeps its pin however long it is silent. For any other flow, the timeout runs from its
+            // last packet.
             let idle = Duration::from_millis(if record.is_active() { 0 } else { record.idle_ms.into() });
             let group = groups.get(&(own.address, prefix)).into_iter().flatten();
             for service in group.filter_map(|index| planner.service(*index)) {
                 let key = service.key();
                 let is_pinnable = |backend: &BackendId| planner.is_pinnable(&key, backend);
+                // Another service of the VIP may have this host on another port, or by another method.
                 let on_host =
                     || service.backends.iter().copied().filter(|id| id.address == record.backend.address);
                 let backend = on_host().find(|id| *id == record.backend).or_else(|| on_host().min());
@@ -113,6 +116,7 @@ impl PinnedSlots {
         }
     }
 
+    /// Merges a peer's pins. The pins of a service that this member lacks are all accepted.
     pub(super) fn handle_list(&mut self, now: Instant, planner: &Planner, list: PinList) {
         let is_pinnable = |service: &ServiceKey, backend: &BackendId| {
             planner.find(service).is_none() || planner.is_pinnable(service, backend)
@@ -127,7 +131,8 @@ impl PinnedSlots {
         }
     }
 
-    /// Only a complete scan shows that no flow renews a pin.
+    /// Removes the expired pins. While any service has `affinity_timeout`, call it only after a complete scan, because
+    /// nothing else shows that no flow renews a pin.
     pub(super) fn expire_if_due(&mut self, now: Instant, planner: &Planner) {
         if self.expiry.is_due(now, EXPIRE_EVERY) {
             self.pins.expire(now, |(service, _)| planner.find(service)?.affinity_timeout);
@@ -139,7 +144,7 @@ impl PinnedSlots {
         self.informed.remove(&peer);
     }
 
-    /// Sends the new pins to the peers, and all pins to those that have none.
+    /// Sends the new and renewed pins to the peers. A peer that has just connected gets all pins.
     pub(super) fn share(&mut self, now: Instant, local: MemberId, view: &View, replicator: &mut Replicator) {
         let Self { pins, informed, .. } = self;
         if pins.is_empty() {
@@ -155,7 +160,8 @@ impl PinnedSlots {
         }
     }
 
-    /// Returns whether a slot table must be rebuilt.
+    /// Gives the planner the pins that have changed, or all of them if they are outdated. Returns whether a slot table
+    /// must be rebuilt.
     pub(super) fn pass_to(&mut self, planner: &mut Planner) -> bool {
         self.needs_review |= self.are_outdated;
         let Self { pins, are_outdated, counts, .. } = self;

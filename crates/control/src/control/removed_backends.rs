@@ -61,12 +61,13 @@ impl RemovedBackends {
             self.scan_at(Some(now + AFTER_CHANGE));
         }
         let mut gone = before.members.iter().filter(|member| member.known && view.get(member.id).is_none());
+        // A backend that only the lost member listed must not count as removed yet, or its flows would move.
         if gone.any(|member| lists(view).all(|list| list != member.metadata.backends)) {
             self.lost_list_until = Some(now + LOST_LIST_LIFETIME);
         }
     }
 
-    /// Passes those of the backends to the planner that their service's configuration lacks.
+    /// Tells the planner which of the backends `in_use` are removed, because their service's configuration lacks them.
     fn set_backends_in_use(&mut self, context: &mut Context<'_>, in_use: &InUse) {
         let mut lists: Vec<Vec<BackendId>> = Vec::new();
         for (index, service) in context.planner.services().enumerate() {
@@ -95,6 +96,7 @@ impl Scan for RemovedBackends {
         if self.next_scan.is_none_or(|due| now < due) {
             return if self.found.is_some() { Step::Continue } else { Step::Wait };
         }
+        // No backend counts as removed while a lost member's list is valid, or while the members' lists differ.
         self.next_scan = self.lost_list_until.filter(|until| now < *until);
         if self.next_scan.is_some() || !lists_agree(context.view) {
             self.set_backends_in_use(context, &InUse::new());

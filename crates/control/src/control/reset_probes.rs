@@ -91,6 +91,7 @@ impl ResetProbes {
 
     /// Sends the connection's next probe, or gives up.
     fn probe(&mut self, context: &mut Context<'_>, found: &Record, probes: u8) {
+        // The connection may have ended, or have changed its owner, since the search found it.
         let is_same =
             |record: &Record| record.created_at == found.created_at && awaits_reset(context, record);
         let Some(record) = context.forwarder.get(&found.key).filter(is_same) else { return };
@@ -126,7 +127,7 @@ impl Scan for ResetProbes {
         let Some(mut found) = self.found.take() else { return };
         let probed: HashSet<FlowKey> = self.probed.iter().map(|probed| probed.record.key).collect();
         found.retain(|record| !probed.contains(&record.key));
-        // The clients that are most likely still there come first.
+        // The clients that are most likely still there are probed first. The queue is taken from its end.
         found.sort_unstable_by_key(|record| {
             std::cmp::Reverse((!record.is_active(), record.idle_ms, record.key))
         });
@@ -136,6 +137,7 @@ impl Scan for ResetProbes {
     /// Sends the probes that are due, as far as the budget allows.
     fn end_turn(&mut self, context: &mut Context<'_>) {
         let now = context.now;
+        // Unused budget accumulates for at most one burst.
         let earliest = now.checked_sub(PACE * BURST).unwrap_or(now);
         let mut spent_until = self.spent_until.map_or(earliest, |until| until.max(earliest));
         while spent_until + PACE <= now

@@ -191,7 +191,7 @@ impl Control {
         self.with_context(now, |scans, _, context| select(scans).take_turn(context))
     }
 
-    /// Lets a scan or a concern of source NAT work, and carries out its actions.
+    /// Builds a [`Context`], runs `work` with it, and then carries out the actions that `work` has queued.
     pub(super) fn with_context<R>(
         &mut self,
         now: Instant,
@@ -286,7 +286,7 @@ impl Control {
 }
 
 impl Scheduled<dyn Scan> {
-    /// Returns whether the scan has read a slice.
+    /// Gives the scan one turn, as in the module's diagram. Returns whether it has read a slice.
     fn take_turn(&mut self, context: &mut Context<'_>) -> bool {
         let step = self.scan.schedule(context);
         if step == Step::Begin {
@@ -299,6 +299,7 @@ impl Scheduled<dyn Scan> {
         step != Step::Wait
     }
 
+    /// Passes the next slice of records to the scan, and ends the scan at the end of the flow table.
     fn read_slice(&mut self, context: &mut Context<'_>) {
         let mut records = Vec::new();
         let mut next = Some(self.cursor);

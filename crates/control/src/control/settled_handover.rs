@@ -9,7 +9,8 @@ use super::Control;
 pub(super) const CALM_FOR: Duration = Duration::from_secs(2);
 
 impl Control {
-    /// Passes the current state to the planner. Returns whether the forwarding plan has changed.
+    /// Tells the planner whether the handover has settled: the cluster has been calm for [`CALM_FOR`]. Returns whether
+    /// the forwarding plan has changed.
     pub(super) fn update_settled(&mut self, now: Instant) -> bool {
         if self.has_sources && self.handover.in_handover() && self.is_calm() {
             self.calm_since.get_or_insert(now);

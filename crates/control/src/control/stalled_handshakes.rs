@@ -51,7 +51,9 @@ impl Handshakes {
         self.handle_record(record, false);
     }
 
-    /// Handles any record. Only an owner's shows that a handshake is overdue. Returns true if its backend has just stalled.
+    /// Notes whether the record's handshake is answered or overdue. Returns true if its backend has just stalled.
+    ///
+    /// Only a record that this member owns (`is_own`) can show that a handshake is overdue.
     pub(super) fn handle_record(&mut self, record: &Record, is_own: bool) -> bool {
         if has_answer(record) {
             let latest = self.backends.entry(record.backend).or_default();
@@ -84,7 +86,7 @@ impl Handshakes {
         self.ignored_before = timestamp;
     }
 
-    /// Forgets the other backends.
+    /// Forgets the backends that `keep` rejects.
     pub(super) fn retain(&mut self, keep: impl Fn(&BackendId) -> bool) {
         self.backends.retain(|backend, _| keep(backend));
     }

@@ -19,7 +19,8 @@ pub(super) fn find_superseded(events: &[FlowEvent]) -> Vec<bool> {
     superseded
 }
 
-/// Other events start a timer, or make the daemon change the record.
+/// Whether the event only has its record replicated. Other events start a timer or make the daemon change the record,
+/// so they cannot be skipped.
 const fn is_plain_update(event: &FlowEvent) -> bool {
     matches!(event.kind, FlowEventKind::New | FlowEventKind::Changed)
         && event.record.created_at != 0

@@ -67,7 +67,7 @@ impl Scan for TerminatedBackends {
 
     fn handle_end(&mut self, context: &mut Context<'_>) {
         let Some(backends) = self.ending.take() else { return };
-        // A SYN's hand-off would carry a cached record to the owner, however idle it is.
+        // Cached records must go too: a SYN's hand-off would carry one to the owner, however idle it is.
         let cached = context.forwarder.cached().into_iter();
         let terminated = cached.filter(|record| is_terminated(context.planner, &backends, record));
         context.forwarder.remove_cache(&terminated.map(|record| record.key).collect::<Vec<_>>());

@@ -76,6 +76,7 @@ impl Scan for UnconfirmedFlows {
         Step::Begin
     }
 
+    /// Asks the backups whether they have seen a packet of each unconfirmed flow that this member owns.
     fn handle_slice(&mut self, context: &mut Context<'_>, records: &[Record]) {
         let Some(scan) = &mut self.scan else { return };
         scan.records += records.len() as u32;
@@ -88,7 +89,8 @@ impl Scan for UnconfirmedFlows {
                 scan.queries += 1;
                 context.replicator.query_backups(record);
                 if scan.is_first {
-                    // A member without the record hands the next packet off to a holder.
+                    // Remove the flow from all caches, so that its next packet is handed off to a holder, where it is
+                    // noticed.
                     context.replicator.invalidate_reused_tuple(record);
                 }
             }
@@ -102,7 +104,7 @@ impl Scan for UnconfirmedFlows {
         self.paused_until = Some(context.now + pause);
     }
 
-    /// The scan has a pace of its own.
+    /// Never urgent, because the scan sets its own pauses.
     fn is_urgent(&self, _: Instant) -> bool {
         false
     }

@@ -48,10 +48,12 @@ impl Control {
         let wanted = if is_changing { Duration::ZERO } else { self.settings.replicate_after };
         if std::mem::replace(&mut self.young.in_force, wanted) != wanted {
             self.forwarder.set_replicate_after(wanted);
+            // Flows that became young under the old setting need their timers before the due ones are chosen.
             self.take_events(now);
         }
 
         let timers = &mut self.young.timers;
+        // The oldest flows are released early if too many wait, because young flows take the room of handshakes.
         let excess = timers.len().saturating_sub(if is_changing { 0 } else { self.settings.max_young });
         let count = excess + timers.iter().skip(excess).take_while(|(due, _)| *due <= now).count();
         let due: Vec<FlowVersion> = timers.drain(..count).map(|(_, version)| version).collect();

@@ -51,7 +51,8 @@ impl Attempts {
             .map(|(_, key, sent_at)| (key, sent_at))
     }
 
-    /// Notes that a SYN has failed. Returns the timestamp at which its attempt began, unless that has failed before.
+    /// Notes that a SYN has failed. Returns the timestamp at which its attempt began, or `None` if an earlier SYN of
+    /// that attempt has failed already.
     pub(super) fn handle_failure(
         &mut self,
         key: FlowKey,
@@ -72,6 +73,8 @@ impl Attempts {
         self.latest.handle_timeout(now, LONGEST_ATTEMPT);
     }
 
+    /// Returns the attempt that a SYN belongs to: the tuple's latest one if the SYN can be its retransmission, or else
+    /// a new one.
     fn attempt_of(&self, key: &FlowKey, sequence: Option<u32>, sent_at: u64) -> Attempt {
         let is_same = |known: &&Attempt| {
             let age = Duration::from_millis(sent_at.saturating_sub(known.began_at) >> TIMESTAMP_MS_BITS);

@@ -23,7 +23,8 @@ use crate::control::{Discard, discarded};
 /// The daemon's [`absence_limit`](crate::Settings::absence_limit).
 pub const ABSENCE_LIMIT: Duration = Duration::from_secs(15 * 60);
 
-/// The longest hold. The margin lets a member that returns just within the limit merge.
+/// The longest time for which sources are held for a missing member. It exceeds `absence_limit`, so that a member that
+/// returns just within that limit has time to merge.
 pub(in crate::control) fn held_for(absence_limit: Duration) -> Duration {
     absence_limit + absence_limit / 15
 }
@@ -96,6 +97,7 @@ impl HeldSources {
         let local = context.settings.local;
         let view = context.view;
         let is_in_force = view.get(local).is_some_and(MemberView::is_in_force);
+        // A hold ends when its member has rebooted and so lost its records, has merged and answers again, or has left.
         self.holds.retain(|id, hold| match (view.get(*id), before.get(*id)) {
             (Some(member), _) if member.boot != hold.boot => false,
             (Some(member), _) => !is_in_force || !member.is_in_force() || member.is_unresponsive(),
@@ -109,6 +111,8 @@ impl HeldSources {
         for member in view.members.iter().filter(is_newly_suspected) {
             self.holds.entry(member.id).or_insert_with(|| Hold::new(context.forwarder, member.boot, false));
         }
+        // A suspected member may still have received records. Its loss therefore replaces its hold by one that covers
+        // all records up to now.
         let is_gone = |was: &&MemberView| view.get(was.id).is_none() && was.state != MemberState::Leaving;
         let mut has_lost = false;
         for member in before.members.iter().filter(is_gone) {
@@ -172,6 +176,7 @@ impl HeldSources {
         self.note_tuples(context);
     }
 
+    /// Adds `by` to the age of each hold, and ends the holds that have lasted too long.
     fn age_holds(&mut self, context: &Context<'_>, by: Duration) {
         for hold in self.holds.values_mut() {
             hold.age += by;
@@ -180,17 +185,20 @@ impl HeldSources {
         self.forget_tuples_if_unheld();
     }
 
-    /// Counts more time of absence. `has_slept` is true if the records have not expired meanwhile.
+    /// Adds `length` to this member's own absence, and discards the records whose sources its peers may have reused.
+    ///
+    /// `has_slept` is true if the process did not run, so that no record has expired meanwhile.
     fn note_absence(&mut self, context: &mut Context<'_>, length: Duration, has_slept: bool) {
         let has_begun = self.absent_for.is_zero();
         self.absent_for += length;
+        // The peers' holds are about to end, so they may give any idle connection's source to a new client.
         if self.absent_for > context.settings.absence_limit {
             self.absent_for = Duration::ZERO;
             remove_sources(context, Discard::LongAbsence, |record| idle_time(record) >= RECENTLY);
         }
         if has_begun || has_slept {
-            // The peers may have removed these just before they missed this member. One that a missing member may still
-            // know as open stays.
+            // The peers may have removed their copies of reset records just before they missed this member, and then do
+            // not hold those sources. A record stays if a missing member may still know its connection as open.
             let oldest_hold = self.holds.values().map(|hold| hold.age + REPLICATED_WITHIN).max();
             remove_sources(context, Discard::Absence, |record| {
                 let is_needed = self.holds(record) && oldest_hold.is_some_and(|age| idle_time(record) < age);
@@ -199,6 +207,7 @@ impl HeldSources {
         }
     }
 
+    /// Remembers the tuples of the held records, so that a source stays held if its client reuses the tuple.
     fn note_tuples(&mut self, context: &Context<'_>) {
         if context.planner.has_sources() {
             context.forwarder.visit(&RowSet::All, &mut |record| {

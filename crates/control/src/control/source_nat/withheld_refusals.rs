@@ -35,7 +35,8 @@ impl WithheldRefusals {
         self.outages.entry(record.backend).or_insert(Outage { since: now, created_at: record.created_at });
     }
 
-    /// Ends the outage of the record's backend if that has completed a handshake since.
+    /// Ends the outage of the record's backend, if the record shows a complete handshake that began after the first
+    /// refusal.
     pub(super) fn handle_record(&mut self, record: &Record) {
         let is_later = |outage: &Outage| record.created_at > outage.created_at;
         if self.outages.get(&record.backend).is_some_and(is_later) && record.handshake().is_complete() {
@@ -43,7 +44,8 @@ impl WithheldRefusals {
         }
     }
 
-    /// Withholds the refusal if the outage of any of the backends that have refused the SYN is new. Returns whether it did.
+    /// Withholds the refusal if any backend in `refused_by` began to refuse less than [`WITHHELD_FOR`] ago, and so may
+    /// only be restarting. Returns whether the refusal is withheld.
     pub(super) fn withhold(&mut self, now: Instant, refusal: &FlowEvent, refused_by: &[BackendId]) -> bool {
         let outages = refused_by.iter().filter_map(|backend| self.outages.get(backend));
         match outages.map(|outage| outage.since + WITHHELD_FOR).max() {
@@ -60,7 +62,7 @@ impl WithheldRefusals {
         self.queue.first_entry().filter(|first| first.key().0 <= now).map(|first| first.remove())
     }
 
-    /// Forgets the outages of the other backends.
+    /// Forgets the outages of the backends that `keep` rejects.
     pub(super) fn retain(&mut self, keep: impl Fn(&BackendId) -> bool) {
         self.outages.retain(|backend, _| keep(backend));
     }

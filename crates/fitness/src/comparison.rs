@@ -38,13 +38,14 @@ const MAX_NAMED: usize = 64;
 /// change moves flows.
 const RECOVERY_DELAY: Duration = Duration::from_secs(5);
 
-/// Returns whether the member leaves its flows to a peer.
+/// Decides whether the member demotes itself, and so leaves its flows to a peer. `last` is the previous result.
 pub(crate) fn flows(now: Instant, own: &Evidence<'_>, peers: &Reports, last: DemotionState) -> DemotionState {
     // A member that owns no flows, such as a director, need not reach any backend.
     let Some(owners) = Owners::of(own) else { return DemotionState::Serving };
+    // A peer that could only take this member's routes is no reason to give up the flows.
     let replies = || peers.replies().filter(|(_, member, _)| !owners.remote.contains(member));
     let better = replies().find(|(query, _, reply)| is_better(reply, own.outage, query));
-    // All peers may have been too busy to reply, which proves nothing.
+    // All peers may have been too busy to reply. That proves nothing, so the state stays as it is.
     let has_reply = replies().any(|(.., reply)| !matches!(reply, Err(NoReply::Silent(_))));
     if has_reply || own.outage.is_empty() || !owners.has_successor {
         last.next(now, better.map(|(_, member, _)| member), owners.has_successor)
@@ -53,7 +54,8 @@ pub(crate) fn flows(now: Instant, own: &Evidence<'_>, peers: &Reports, last: Dem
     }
 }
 
-/// Returns the VIPs of which a peer has recently served more.
+/// Returns the VIPs whose routes this member leaves to a peer, each with that peer and the time at which it last served
+/// more of the VIP's services. An entry lasts for [`RECOVERY_DELAY`].
 pub(crate) fn routes(
     now: Instant,
     own: &Evidence<'_>,
@@ -70,6 +72,9 @@ pub(crate) fn routes(
 }
 
 /// Returns when a peer has first reported a passed check during the outage, for each service in [`Outage::failed_checks`].
+///
+/// That pass counts against this member only once it has failed a later check. Otherwise the backend may just have
+/// recovered.
 pub(crate) fn first_passes(
     now: Instant,
     outage: &Outage,
@@ -77,6 +82,7 @@ pub(crate) fn first_passes(
     last: &BTreeMap<ServiceKey, Instant>,
 ) -> BTreeMap<ServiceKey, Instant> {
     let mut passes = last.clone();
+    // A pass from before the current outage says nothing about it.
     passes.retain(|key, reported_at| outage.services.get(key).is_some_and(|since| *reported_at > *since));
     for (query, _, reply) in peers.replies() {
         for key in reply.iter().flat_map(|theirs| proven(theirs, outage, query)) {
@@ -92,13 +98,14 @@ pub(crate) fn first_passes(
 pub struct Outage {
     /// The member cannot forward any packets.
     pub blocked: bool,
-    /// The cause also loses its echoes: another tc program takes the forwarder's packets, or its hand-offs reach no peer.
+    /// The fault also loses the member's hand-off echoes: another tc program takes the forwarder's packets, or its
+    /// hand-offs reach no peer.
     pub has_lost_echoes: bool,
     /// The services that it cannot serve, and since when. A check that a peer passes after that time proves a backend
     /// alive.
     pub services: BTreeMap<ServiceKey, Instant>,
-    /// Those of `services` for which failed checks are the only evidence. Each undrained backend has failed one that began at this
-    /// time or later.
+    /// The services in `services` for which failed checks are the only evidence, each with a time. Every undrained
+    /// backend has failed a check that began at that time or later.
     pub failed_checks: BTreeMap<ServiceKey, Instant>,
     /// Those of `services` whose replies do not reach the clients, each with a client to which the host has no route, if
     /// that is the cause.
@@ -172,7 +179,8 @@ fn serves_more(
 ) -> bool {
     let only_they_lack = |key: &ServiceKey| counts(key) && !outage.services.contains_key(key);
     let has_ours = outage.all || !theirs.lacks_more && !theirs.lacks.iter().any(only_they_lack);
-    // A member that serves nothing has named only some of its services.
+    // A query names a limited number of services. If this member serves nothing, any service that the peer serves is
+    // proof enough.
     !theirs.blocked && has_ours && proven(theirs, outage, query).any(|key| outage.all || counts(key))
 }
 

@@ -49,7 +49,7 @@ pub struct Silences {
 }
 
 impl Silences {
-    /// Whether anything is silent that was not `before`.
+    /// Whether anything is silent now that was not silent `before`.
     fn exceed(self, before: Self) -> bool {
         let flags = |Self { links, routers, routes_to_peers, next_hops, checks }| {
             [links, routers, routes_to_peers, next_hops, checks]
@@ -72,7 +72,7 @@ pub enum Isolation {
     CutOff,
 }
 
-/// The silences at present.
+/// An unbroken period in which something outside the cluster is silent.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Alarm {
     silences: Silences,
@@ -80,24 +80,29 @@ pub(crate) struct Alarm {
     is_disproved: bool,
 }
 
+/// Begins, continues or ends the period of silence. `last` is the previous result.
 pub(crate) fn alarm(now: Instant, contact: &Contact, last: Option<Alarm>) -> Option<Alarm> {
     let silences = contact.silences;
     if silences == Silences::default() {
         return None;
     }
+    // A sign of life disproves only the silences of its time, so a further silence begins a new period.
     let continued = last.filter(|last| !last.is_disproved || !silences.exceed(last.silences));
     let since = continued.map_or(now, |last| last.since);
     let has_sign_of_life = contact.hears_backends_lan
         || contact.last_backend_reply.max(contact.last_client_packet) >= Some(since);
+    // A member that was really cut off would have missed its peers by now.
     let has_kept_peers = !contact.misses_members && now >= since + PEERS_MISSED_WITHIN;
     let is_disproved = continued.is_some_and(|last| last.is_disproved) || has_sign_of_life || has_kept_peers;
     Some(Alarm { silences, since, is_disproved })
 }
 
+/// Decides whether the member is cut off: it misses peers, and a silence has lasted without being disproved.
 pub(crate) fn isolation(now: Instant, contact: &Contact, alarm: Option<Alarm>) -> Isolation {
     match alarm.filter(|alarm| !alarm.is_disproved) {
         _ if !contact.misses_members => Isolation::Connected,
-        // No reply reaches a member without its source addresses, whoever answers its checks.
+        // A member that has ceded its source addresses receives no replies to its clients' connections, even if its
+        // checks pass.
         _ if contact.has_ceded => Isolation::CutOff,
         None => Isolation::Survivor,
         Some(alarm) if now < alarm.since + UNSURE_FOR => Isolation::Unsure,

@@ -73,10 +73,14 @@ impl Verdict {
     }
 }
 
-/// Judges a member. Call it several times per second, and when `peers` has the replies to a query.
+/// Decides whether a member is cut off, and which flows and routes it leaves to a peer. `last` is the previous verdict.
+///
+/// Call it several times per second, and when `peers` has the replies to a query.
 pub fn judge(now: Instant, own: &Evidence<'_>, peers: &Reports, last: &Verdict) -> Verdict {
     let alarm = isolation::alarm(now, &own.contact, last.alarm);
     let first_passes = comparison::first_passes(now, own.outage, peers, &last.first_passes);
+    // Some member's check always finds a recovered backend first. So a peer's pass is ignored until this member has
+    // failed a check that began later.
     let is_unconfirmed = |key: &ServiceKey| {
         first_passes
             .get(key)

@@ -25,9 +25,9 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// For the ways to the VIPs through a member's own routers.
+    /// The intervals of pings to a VIP through this member's routers.
     pub const OF_VIPS: Self = Self { round: Duration::from_secs(1), interval: Duration::from_secs(5) };
-    /// For the comparison of a member's default gateway with those of its peers.
+    /// The intervals of the pings that compare this member's default gateway with those of its peers.
     pub const OF_GATEWAYS: Self =
         Self { round: Duration::from_millis(200), interval: Duration::from_secs(1) };
 }
@@ -100,7 +100,8 @@ impl<K: Copy + Ord> Prober<K> {
         self.tests.get(key).map(|test| test.result)
     }
 
-    /// The same for an urgent way, which counts as lost as soon as it would no longer count as passing.
+    /// Like [`Self::result`], but the way counts as lost after fewer losses: as soon as it would no longer count as
+    /// passing.
     pub fn urgent_result(&self, key: &K) -> Option<VipPings> {
         self.tests
             .get(key)
@@ -136,6 +137,7 @@ impl<K: Copy + Ord> Prober<K> {
     pub fn start_round(&mut self, now: Instant, ways: impl IntoIterator<Item = (K, Way)>) -> Round<K> {
         self.round_at = Some(now + self.pace.round);
         let mut round = Round { to_ping: Vec::new(), stopped: Vec::new(), has_news: false };
+        // Rebuilding the map drops the tests of the ways that the caller no longer lists.
         let mut before = std::mem::take(&mut self.tests);
         for (key, way) in ways {
             let mut test = before.remove(&key).unwrap_or_default();
@@ -150,7 +152,8 @@ impl<K: Copy + Ord> Prober<K> {
         round.has_news |= before.values().any(|test| test.result != VipPings::Undecided);
         let mut due: Vec<_> =
             self.tests.iter_mut().filter(|(_, test)| test.way.is_urgent || test.due <= Some(now)).collect();
-        // A test that is about to reach its verdict does not wait for all others.
+        // A round has few pings. Urgent ways come first, then untested ones, then those that are about to reach their
+        // result.
         due.sort_by_key(|(_, test)| {
             (!test.way.is_urgent, test.due.is_some(), !test.is_undecided(), test.due)
         });
@@ -164,6 +167,7 @@ impl<K: Copy + Ord> Prober<K> {
 }
 
 impl Test {
+    /// Ends a round for this test: a ping that still awaits its reply counts as lost.
     fn judge(&mut self, now: Instant, way: Way) {
         if std::mem::take(&mut self.awaits_reply) {
             self.streak = self.streak.after(false);
@@ -176,13 +180,15 @@ impl Test {
                 self.due = Some(now);
             }
         }
-        // While none of the router's IP packets arrived, the losses said nothing about its entry for the VIP.
+        // The router answers again. While none of its IP packets arrived, the losses said nothing about its entry for
+        // the VIP, so the test starts over.
         if self.way.is_silent && !way.is_silent && self.streak.losses > 0 {
             *self = Self { due: Some(now), ..Self::default() };
         }
         self.way = way;
     }
 
+    /// Whether the latest pings were lost, but too few of them to count the way as lost.
     fn is_undecided(&self) -> bool {
         (1..LOSSES_TO_REPORT).contains(&self.streak.losses)
     }

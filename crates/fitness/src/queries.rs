@@ -73,6 +73,7 @@ impl Queries {
         }
         let Owners { successors, remote, .. } = Owners::of(own)?;
         let mut asked = Vec::new();
+        // Each query goes to the next few peers of both groups, so its cost does not grow with the cluster.
         for (owners, turn) in [successors, remote].iter().zip(&mut self.turns) {
             let count = owners.len().min(QUERY_FANOUT);
             asked.extend(owners.iter().cycle().skip(*turn).take(count));
@@ -94,26 +95,29 @@ impl Queries {
 /// The peers that own flows.
 #[derive(Debug, Default)]
 pub(crate) struct Owners {
-    /// The live ones that could take this member's flows.
+    /// The live peers that could take this member's flows.
     successors: Vec<MemberId>,
-    /// The live ones that could only take its routes.
+    /// The live peers that could only take this member's routes.
     pub(crate) remote: Vec<MemberId>,
-    /// One could take its flows. A suspected member counts, because it keeps its rows until it is confirmed dead.
+    /// Some peer could take this member's flows. A suspected peer counts, because it keeps its rows until it is
+    /// confirmed dead.
     pub(crate) has_successor: bool,
 }
 
 impl Owners {
-    /// Returns `None` unless the member may own flows itself.
+    /// Sorts the peers that own flows by what they could take over from this member. Returns `None` unless the member
+    /// may own flows itself.
     pub(crate) fn of(own: &Evidence<'_>) -> Option<Self> {
         let local =
             own.view.get(own.local).filter(|local| own.wants_flows && local.state == MemberState::Active)?;
-        // A site that serves nothing has nothing to keep.
+        // With `owner_site = "entry"`, flows stay at their site, unless this member serves nothing at all.
         let is_confined = own.owns_at_entry && !own.outage.all && !own.outage.blocked;
         let mut owners = Self::default();
         for (member, _) in own.view.ranked().filter(|(member, _)| member.id != own.local) {
             let is_remote = is_confined && member.metadata.site != local.metadata.site;
             owners.has_successor |= !is_remote;
-            // A member that is itself the cause of its lost echoes must ask the peers that it suspects for them.
+            // Suspected peers are skipped, unless this member's own fault loses the echoes and so causes the
+            // suspicions.
             if member.liveness != Liveness::Alive && !own.outage.has_lost_echoes {
                 continue;
             }

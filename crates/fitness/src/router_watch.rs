@@ -93,6 +93,7 @@ impl RouterWatch {
         }
         // Counting from the due time keeps the rate, although polls are a little late.
         self.request_at = (self.request_at + REQUEST_INTERVAL).max(now + REQUEST_INTERVAL / 2);
+        // After an unanswered request the router's MAC address may have changed, so the next request goes to all hosts.
         let known = self.replies.filter(|_| self.has_replied);
         self.has_replied = false;
         Some(known.map_or(Request::ToAll, |(mac, _)| Request::To(mac)))

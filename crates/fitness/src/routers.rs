@@ -69,7 +69,8 @@ pub struct RouterPath {
     pub router: IpAddr,
     /// The member's interface towards it.
     pub interface: String,
-    /// A member steps aside if this is silent, and for a peer whose is answering.
+    /// The combined result of the tests. A member whose router is silent steps aside for a peer whose router is
+    /// answering.
     pub state: RouterState,
     /// The router answers ARP or NDP, so any silence is that of its IP packets.
     pub answers_discovery: bool,
@@ -81,8 +82,10 @@ pub struct RouterPath {
 }
 
 impl RouterPath {
-    /// Judges a member's test.
+    /// Derives the state of a router from one member's test, and from the pings of all members at its site.
     pub fn of(test: &RouterTest, site: SitePings) -> Self {
+        // A router may ignore pings, so lost ones count only while it answers a peer's, and does not forward this
+        // member's pings to a VIP either.
         let is_singled_out =
             site.were_answered && site.peer_is_answered && test.pings != RouterState::Answering;
         let state = match test.vip_pings {
@@ -101,27 +104,33 @@ impl RouterPath {
         }
     }
 
-    /// Whether the member leaves ARP and NDP to a peer whose router is answering. One that `has_yielded` waits until its own
-    /// pings are answered, because its pings of a VIP no longer test the way from the router to itself.
+    /// Whether the member leaves ARP and NDP to a peer whose router is answering.
+    ///
+    /// A member that `has_yielded` the address waits until the router answers its own pings. Its pings of a VIP no
+    /// longer test the path from the router to itself.
     pub fn gives_up_address(&self, has_yielded: bool) -> bool {
         self.state == RouterState::Silent
             || has_yielded && (self.state == RouterState::Unsure || self.is_singled_out)
     }
 
-    /// Whether the router answers all that it is known to answer.
+    /// Whether the router answers ARP or NDP, and also pings if it has ever answered one.
     pub fn answers_all(&self) -> bool {
         self.state == RouterState::Answering && self.pings.is_none_or(|pings| pings == RouterState::Answering)
     }
 
-    /// Whether the holder's clients seem not to be served. A router that has only stopped answering pings still passes
-    /// them on to a VIP. A gateway has no such test, so it leaves that conclusion to its VIPs.
+    /// Whether this router seems to keep clients from the member that holds the address.
+    ///
+    /// A router that has only stopped answering pings still passes them on to a VIP. A gateway address has no such
+    /// test, so only ARP or NDP counts for it.
     pub fn stops_clients(&self, is_vip: bool) -> bool {
         !self.answers_discovery || is_vip && self.pings == Some(RouterState::Silent) && !self.passes_vip
     }
 }
 
-/// Returns a peer's gateway that forwards pings to a VIP, if the member's `own` has shown that it does not. A gateway may filter
-/// pings, so its losses alone prove nothing. They do not end the `last` result either, because no ping returns while a VIP moves.
+/// Returns a peer's gateway that forwards pings to a VIP, if this member's `own` gateway has shown that it does not.
+///
+/// A gateway may filter pings, so its losses alone prove nothing. The `last` result stays until the member's own
+/// gateway passes a ping, because no ping returns through any gateway while a VIP moves.
 pub fn working_gateway(own: Streak, of_peers: &[(IpAddr, Streak)], last: Option<IpAddr>) -> Option<IpAddr> {
     let is_proof = |other: Streak| own.losses >= DEAD_AFTER && other.passes >= DEAD_AFTER;
     let found = of_peers.iter().find(|(gateway, streak)| Some(*gateway) == last || is_proof(*streak));

@@ -23,7 +23,8 @@ use super::server_roles::served_only_by;
 /// Ends a refusal that `force` overrides.
 pub(super) const FORCE_HINT: &str = "; use --force to proceed anyway";
 
-/// Returns the words for the new connections that a drained backend of these services still gets.
+/// Returns the clause that qualifies "no new connections" in a drain's message. It is empty unless one of the services
+/// keeps its clients on a drained backend.
 pub fn drain_exception<'a>(services: impl IntoIterator<Item = &'a ServiceSpec>) -> &'static str {
     let keeps_clients = services.into_iter().any(|service| service.affinity_timeout.is_some());
     if keeps_clients { ", except those of its clients within affinity_timeout" } else { "" }
@@ -105,6 +106,8 @@ impl Actions<'_> {
         self.prepare_override(order, OverrideValue::Weight(weight))
     }
 
+    /// Validates a drain or a weight for each target of `order`. Returns the overrides to set, and the result for the
+    /// operator.
     fn prepare_override(
         &self,
         order: &Order,
@@ -130,13 +133,15 @@ impl Actions<'_> {
                 deadline,
             };
             for request in target.subjects().into_iter().map(request) {
+                // A host's drain must not replace a drain that has to outlast the host's undrain.
                 let Some(set) = self.drain_to_keep(order, &request.subject).filter(|_| takes_none(value))
                 else {
                     requests.push(request);
                     continue;
                 };
                 done.warnings.push(self.warn_of_kept_drain(&request.subject, set));
-                // A dry run forecasts for the subjects of the requests.
+                // A kept drain is written again only if it must become firm or lasting, or gains a deadline. A dry run
+                // always needs the request, because it forecasts for the requests' subjects.
                 let is_unchanged = !set.is_provisional()
                     && set.ends.is_none()
                     && (deadline.is_none() || set.resets.is_some());
@@ -145,6 +150,7 @@ impl Actions<'_> {
                 }
             }
         }
+        // A host with backends in several services gets one sentence for all of them.
         if let (Some(host), [_, _, ..]) = (&order.host, &targets[..]) {
             let services = targets.len();
             done.done = match value {
@@ -226,7 +232,8 @@ impl Actions<'_> {
                         self.exchange.overrides().get(self.now, &Subject::Backend(service.key(), **backend));
                     set.is_some_and(|set| set.cause() == Some(Cause::Failure))
                 };
-                // An override that expires would return the backend too. The drain of a host leaves that drain in force.
+                // With manual recovery, only an undrain may return a failed backend. A weight would return it, and so
+                // would an override that expires, unless it is a host's drain, which keeps the existing one.
                 let would_return = !takes_none || lasts.is_some() && order.host.is_none();
                 if let Some(backend) =
                     backends.iter().find(has_failed).filter(|_| would_return && !order.force)
@@ -272,7 +279,9 @@ impl Actions<'_> {
         Ok((done, warning))
     }
 
-    /// Returns the drain of `subject`, if a request for its host leaves it in force.
+    /// Returns the drain of `subject` if a request for its host must leave that drain in force.
+    ///
+    /// That holds for a drain after a failure, and with `keep_others` for another operator's drain.
     pub(super) fn drain_to_keep(&self, order: &Order, subject: &Subject) -> Option<&Override> {
         let set = self.exchange.overrides().get(self.now, subject).filter(|_| order.host.is_some())?;
         let is_kept = match set.cause() {
@@ -300,8 +309,8 @@ impl Actions<'_> {
         )
     }
 
-    /// Returns the kept drain `set` with the deadline of `request`. It is firm and lasting, so that it does not end during the
-    /// maintenance.
+    /// Returns the request that sets the kept drain `set` again, with the deadline of `request` unless it has its own.
+    /// The new drain is neither provisional nor timed, so that it does not end during the maintenance.
     fn renewed(&self, set: &Override, request: OverrideRequest) -> OverrideRequest {
         let left = |at: Instant| at.saturating_duration_since(self.now);
         OverrideRequest {
@@ -386,10 +395,11 @@ impl Actions<'_> {
 
     /// Returns a warning if draining `backends` sends the service's new connections to its spares.
     fn warn_of_spares(&self, service: &ServiceSpec, backends: &[BackendKey]) -> Option<String> {
-        // A standby is there to take over.
+        // The spare of a service on the members is a standby, whose purpose is to take over.
         if service.on_members.is_some() {
             return None;
         }
+        // Select backends for a copy of the service as it would be after the drain.
         let mut drained = service.clone();
         drained.backends.retain(|backend| !backends.contains(&backend.key()));
         (self.health.usable(&drained).fallback.spares && !self.health.uses_spares(service.key())).then(|| {
@@ -491,6 +501,7 @@ fn names(backends: &[BackendKey]) -> String {
     name_lookup::list(&backends.iter().map(BackendKey::to_string).collect::<Vec<_>>())
 }
 
+/// Refuses the request's `field` as invalid, with `message`, if `condition` holds.
 pub(super) fn refuse_if(condition: bool, field: &'static str, message: &str) -> Result<(), Refusal> {
     if condition { Err(Refusal::Invalid(field, message.to_owned())) } else { Ok(()) }
 }

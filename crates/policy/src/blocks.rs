@@ -75,7 +75,8 @@ impl Actions<'_> {
             "unblock only clears a block and does not take this field; omit it",
         )?;
         let (prefix, now, overrides) = (prefix(order)?, self.now, self.exchange.overrides());
-        // The service may have been removed, or have passed its name on to another one.
+        // Blocks are matched by the name stored with them, because their service may have been removed, or have passed
+        // its name on to another one.
         let is_named = |block: &Block| {
             block.prefix == prefix
                 && block.service.map(|key| overrides.service_name(key)) == order.service.as_deref()
@@ -90,6 +91,7 @@ impl Actions<'_> {
             named.push(Block { service: service.transpose()?.map(ServiceSpec::key), prefix });
         }
         let (scope, name) = (named[0].service, overrides.describe(&Subject::Block(named[0])));
+        // Other blocks and `denied_sources` may still cover these clients, which the operator must learn.
         let overlaps = |other: &IpNet| other.contains(&prefix) || prefix.contains(other);
         let others = others.into_iter().filter(|other| {
             overlaps(&other.prefix) && (scope.is_none() || other.service.is_none() || other.service == scope)
@@ -123,6 +125,7 @@ impl Actions<'_> {
         Ok((named.into_iter().map(request).collect(), Done { done, warnings, ..Done::default() }))
     }
 
+    /// Iterates over the services that a block applies to.
     fn services_of(&self, block: Block) -> impl Iterator<Item = &ServiceSpec> {
         self.effective
             .services
@@ -130,7 +133,7 @@ impl Actions<'_> {
             .filter(move |service| block.service.is_none_or(|key| key == service.key()))
     }
 
-    /// Says why a block is probably not meant, as the rest of a sentence that begins with its prefix.
+    /// Returns why a block is probably a mistake, as the rest of a sentence that begins with its prefix.
     fn mistake(&self, block: Block) -> Option<String> {
         let prefix = block.prefix;
         let shortest = if prefix.addr().is_ipv4() { SHORTEST_IPV4 } else { SHORTEST_IPV6 };

@@ -31,7 +31,8 @@ pub fn eject(
     free.map(drain).collect()
 }
 
-/// Returns the overrides that end ejections early: the service has no other backend left, or no longer ejects.
+/// Returns the overrides that end ejections early, in the services that have no other backend left or no longer have
+/// `eject_for`.
 pub fn readmit(
     now: Instant,
     services: &[ServiceSpec],
@@ -55,7 +56,8 @@ pub fn is_ejected(now: Instant, service: &ServiceSpec, backend: &BackendSpec, ov
     overrides.get(now, &subject(service, backend)).is_some_and(|set| set.cause() == Some(Cause::Ejection))
 }
 
-/// Whether a backend takes new connections. `service` may not have the latest drain in force yet.
+/// Whether a backend takes new connections. The overrides are read too, because `service` may not include the latest
+/// drain yet.
 fn stays_in_use(
     now: Instant,
     service: &ServiceSpec,

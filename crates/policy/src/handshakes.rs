@@ -12,8 +12,8 @@ use phalanx_status::{ServiceBackend, named};
 
 use super::ejection::is_ejected;
 
-/// A member's own failures count without the cluster's if they are at least this fraction of a member's average
-/// completions. Fewer may be noise at a member whose handshakes complete at their backups.
+/// A member's own failures are significant if they reach 1 / `OWN_SHARE` of the handshakes that an average member
+/// completes. Fewer may be noise at a member whose handshakes complete at their backups.
 const OWN_SHARE: u64 = 4;
 
 /// The faults that fail only a share of the clients.
@@ -21,8 +21,8 @@ const PARTIAL_CAUSES: &str = "one link of a bond or of an ECMP group drops packe
                               clients; a server's accept queue or connection tracking table is full; a stateful filter in front \
                               of a member drops packets";
 
-/// A backend is silent from this many ignored SYNs, each within that time of the last. Each was sent three times, and none
-/// during a failover, so they need not be spread over seconds as other failures must.
+/// A backend counts as silent after this many ignored SYNs, each within [`SILENT_WITHIN`] of the last. Each SYN was
+/// sent three times, and none during a failover, so they need not be spread over seconds as other failures must.
 const SILENT_SYNS: u64 = 3;
 const SILENT_WITHIN: Duration = Duration::from_secs(12);
 
@@ -59,8 +59,9 @@ pub struct Reports {
     pub local: MemberId,
     /// This member's evidence.
     pub own: Vec<(ServiceBackend, Evidence)>,
-    /// The services whose evidence in `own` includes refusals. Those have come back from the backend, and a member that
-    /// gets no packets from the router counts them without any completion. They show no fault of its path.
+    /// The services whose evidence in `own` includes refusals. A refusal has come back from the backend, so it shows no
+    /// fault in this member's path. A member that gets no packets from the router counts refusals without any
+    /// completion.
     pub refused: BTreeSet<ServiceKey>,
     /// See [`SilentBackends`].
     pub silent: BTreeSet<ServiceBackend>,
@@ -79,7 +80,10 @@ pub struct Findings {
     pub ejections: Vec<(ServiceKey, BTreeSet<BackendKey>)>,
 }
 
-/// Judges each service's handshakes.
+/// Finds the services and backends whose handshakes fail, and the backends to eject.
+///
+/// The sum of all members' evidence is judged first, which finds faults at low rates. This member's own evidence comes
+/// next, which finds a fault in its own path. A failing share of the clients comes last, and never ejects.
 pub fn judge_services(
     now: Instant,
     services: &[ServiceSpec],
@@ -95,7 +99,8 @@ pub fn judge_services(
             let has_affinity = service.affinity.is_some();
             if let Some(verdict) = judge(all, has_affinity) {
                 findings.add(service, &verdict, Extent::All);
-                // A member that cannot be asked may be served by the backend.
+                // An ejection needs every member's evidence, because the backend may work for a member that did not
+                // reply.
                 if let Verdict::Backends(backends) = verdict
                     && service.eject_for.is_some()
                     && reports.is_complete
@@ -111,7 +116,7 @@ pub fn judge_services(
             }
         }
         findings.add_silent(service, &reports.silent);
-        // An ejected backend gets no handshakes to judge.
+        // An ejected backend gets no handshakes to judge, so the ejection itself keeps its problem listed.
         for backend in service.backends.iter().filter(|backend| is_ejected(now, service, backend, overrides))
         {
             let detail = format!(
@@ -135,7 +140,8 @@ enum Extent {
 }
 
 impl Findings {
-    /// Names the backends that ignore SYNs, unless all do. This member's own path is then the likelier cause.
+    /// Adds a failure for each backend that ignores SYNs. If all backends do, it adds none, because this member's own
+    /// path is then the likelier cause.
     fn add_silent(&mut self, service: &ServiceSpec, silent: &BTreeSet<ServiceBackend>) {
         let is_silent = |backend: &&BackendSpec| silent.contains(&(service.key(), backend.key()));
         if service.backends.iter().all(|backend| is_silent(&backend)) {
@@ -153,6 +159,7 @@ impl Findings {
         }
     }
 
+    /// Adds a failure for the service or for each failing backend, with the likely causes.
     fn add(&mut self, service: &ServiceSpec, verdict: &Verdict, extent: Extent) {
         let name = &service.name;
         let causes = likely_causes(service.method, *verdict == Verdict::Service);
@@ -180,6 +187,7 @@ impl Findings {
     }
 }
 
+/// Adds one member's evidence to `all`, grouped by service.
 fn by_service(mut all: ByService, evidence: Vec<(ServiceBackend, Evidence)>) -> ByService {
     for ((service, backend), evidence) in evidence {
         all.entry(service).or_default().push((backend, evidence));
@@ -187,7 +195,8 @@ fn by_service(mut all: ByService, evidence: Vec<(ServiceBackend, Evidence)>) -> 
     all
 }
 
-/// See [`OWN_SHARE`].
+/// Whether this member's `own` failures on some backend are too many to be noise, compared with the completions of
+/// `all` members. See [`OWN_SHARE`].
 fn is_significant(own: &[(BackendKey, Evidence)], all: &[(BackendKey, Evidence)], members: u64) -> bool {
     let mut failing = own.iter().filter(|(_, evidence)| evidence.counts().1 > 0);
     failing.any(|(backend, evidence)| {

@@ -44,6 +44,7 @@ impl LostMembers {
         name: Option<String>,
         view: &ClusterView,
     ) {
+        // A name that a live member has too, as on cloned hosts, would make that member look like a replacement.
         let is_shared =
             |name: &String| view.members.iter().any(|other| other.id != id && other.metadata.name == *name);
         self.0.insert(id, Lost { at: now, address, name: name.filter(|name| !is_shared(name)) });
@@ -59,7 +60,8 @@ impl LostMembers {
         self.0.iter().map(|(id, lost)| (*id, lost.address, lost.at))
     }
 
-    /// Removes the members that will not return.
+    /// Removes and returns the lost members that will not return: an active member has taken their name or address, or
+    /// they have been down for a day.
     pub fn poll_forgotten(&mut self, now: Instant, view: &ClusterView) -> Vec<(MemberId, Forgotten)> {
         let mut forgotten = Vec::new();
         self.0.retain(|id, lost| {

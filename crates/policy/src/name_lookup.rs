@@ -100,7 +100,7 @@ pub fn host<'a>(
             format!("no backend has the name or address {}; `phalanx services` lists them", shown(host));
         return Err(Refusal::Unknown("host", message));
     }
-    // A dual-stack host has one address of each family.
+    // A dual-stack host has one address of each family. Two of the same family mean that the name is ambiguous.
     if addresses.iter().map(IpAddr::is_ipv4).collect::<HashSet<_>>().len() < addresses.len() {
         let message = format!("backends on several addresses are named {}; give the address", shown(host));
         return Err(Refusal::Invalid("host", message));
@@ -140,8 +140,10 @@ pub fn member(view: &ClusterView, id: u32) -> Result<&MemberView, Refusal> {
     })
 }
 
-/// Finds the active overrides that match the request, unless they belong to several services and it names no host. Their subjects may have
-/// left the configuration or the view.
+/// Finds the subjects of the active overrides that `order` names, including those that have left the configuration or
+/// the view.
+///
+/// Returns none if they belong to several services, unless `order` names a host.
 pub fn overridden_subjects(overrides: &Overrides, now: Instant, order: &Order) -> Vec<Subject> {
     let name =
         order.backend.as_ref().or(order.host.as_ref()).and_then(|name| name.parse::<BackendKey>().ok());

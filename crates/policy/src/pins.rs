@@ -10,8 +10,10 @@ use phalanx_flow::BackendId;
 use phalanx_forwarder::plan::SLOTS;
 use phalanx_status::{Code, Condition, Severity, condition};
 
-/// Returns the healthy backends that keep no clients while they take no new ones. Only a drain by an operator keeps them: not
-/// one for a fault, a spare, a standby, or a node without a ready pod.
+/// Returns the backends that lose their pinned clients while they take no new connections, even if they are healthy.
+///
+/// Only an operator's drain keeps the clients. A backend that is drained for a fault does not, nor does a spare, a
+/// standby, or a node without a ready pod.
 pub fn unpinned(
     now: Instant,
     service: &ServiceSpec,

@@ -9,7 +9,8 @@ use phalanx_control::Destination;
 use phalanx_flow::BackendId;
 use phalanx_services::Configured;
 
-/// Returns where this member may advertise each VIP that is not free to use any of its links.
+/// Returns where this member may advertise each restricted VIP. A VIP without an entry may use any of the member's
+/// links.
 pub fn placements(file: &Config, configured: &Configured) -> Placements {
     let vips = configured.kubernetes_services().iter().map(|service| service.address);
     let placement = |vip| {
@@ -20,6 +21,7 @@ pub fn placements(file: &Config, configured: &Configured) -> Placements {
         }
     };
     let mut placements: Placements = vips.map(|vip| (vip, placement(vip))).collect();
+    // A VIP that a service of the file or the catalog has too is not bound by the rules of Kubernetes.
     for service in configured.outside_kubernetes() {
         placements.remove(&service.address);
     }
@@ -28,7 +30,8 @@ pub fn placements(file: &Config, configured: &Configured) -> Placements {
             placements.insert(service.address, Placement::Interfaces(vec![interface.clone()]));
         }
     }
-    // One service must not withdraw the VIP of another.
+    // A VIP is left to other sites only if none of its services is at this site, because one service must not withdraw
+    // the VIP of another.
     let (here, elsewhere): (Vec<_>, Vec<_>) =
         configured.services.iter().partition(|service| service.is_at(&file.member.site));
     for service in
@@ -72,6 +75,7 @@ pub fn restrictions(file: &Config, configured: &Configured) -> BTreeMap<IpAddr, 
             lacks_endpoints: configured.kubernetes.without_endpoints.contains(&vip),
         });
     }
+    // A service of the file or the catalog needs its VIP even if a Kubernetes Service on it has no endpoints.
     for service in configured.outside_kubernetes() {
         restrictions.entry(service.address).and_modify(|restriction| restriction.lacks_endpoints = false);
     }

@@ -34,12 +34,15 @@ pub struct ClientTraffic {
 impl ClientTraffic {
     /// Takes a sample of the forwarder's counters.
     pub fn handle_counters(&mut self, now: Instant, counters: &Counters) {
+        // Only the clients' packets that routers and neighbours send here count. Hand-offs, pings, NAT replies and the
+        // packets that pass to the kernel are subtracted.
         let others =
             [Outcome::Passed, Outcome::Echo, Outcome::NatReply].map(|outcome| counters.outcome(outcome));
         let decided = counters.outcomes.iter().sum::<u64>() - others.iter().sum::<u64>();
         self.handle_count(now, decided.saturating_sub(counters.handoffs_in));
     }
 
+    /// Takes the total of the clients' packets, and updates their rate and their longest recent pause.
     fn handle_count(&mut self, now: Instant, packets: u64) {
         let added = packets.saturating_sub(self.packets);
         self.packets += added;
@@ -55,6 +58,8 @@ impl ClientTraffic {
     }
 
     /// Returns true if no packet has arrived for long enough, counted from `since` at the earliest.
+    ///
+    /// Sparse traffic has pauses of its own, so the silence must last twice as long as the longest recent pause.
     fn has_gone(&self, now: Instant, since: Instant) -> bool {
         let pause =
             self.pause.filter(|(_, at)| now - *at < PAUSE_MEMORY).map_or(Duration::ZERO, |(pause, _)| pause);
@@ -101,6 +106,7 @@ impl Wait {
         } else {
             (now - self.stage_since >= LIMIT).then_some(WaitEnd::Limit)?
         };
+        // Whatever ends the first stage only begins the second, which lasts for at least `MIN_SILENCE`.
         match self.stage {
             Shutdown::Lengthened => {
                 *self = Self { stage: Shutdown::Graceful, stage_since: now, ..*self };

@@ -27,6 +27,7 @@ pub fn target<'a>(
         "its clients would return to their backends, because of affinity_timeout; to move a backend's clients, drain it with \
          --deadline, or use --release-pins for all clients"
     } else if service.protocol == Protocol::Udp || service.affinity.is_some() {
+        // These flows go to their hashed backend after an eviction, so only those that are elsewhere can move.
         return Ok((service, Victims::Misplaced));
     } else if service.previous.is_some() {
         "its clients cannot be sent to the emptiest backends during a takeover"

@@ -28,6 +28,8 @@ impl Roles {
                 server.drain |= server.member.is_some_and(|id| self.leaving.contains(&id));
             }
             if settings.active == Active::One {
+                // The first undrained server in the order of preference is the active one. Servers that the preference
+                // omits come last.
                 let preferred = self.preference.get(&service.key()).into_iter().flatten();
                 let mut candidates =
                     preferred.filter_map(|id| service.server_of(*id)).chain(&service.backends);

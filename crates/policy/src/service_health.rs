@@ -19,7 +19,9 @@ pub struct SiteState<'a> {
 }
 
 impl SiteState<'_> {
-    /// Returns `None` for an unknown name. A member that is not ready may lack services, so it knows of no unknown name.
+    /// Returns whether this site serves the service with this name, or `None` if there is no such service.
+    ///
+    /// An unready member reports every name as not serving, because it may lack some services.
     pub fn service_health(&self, name: &str, backends: BackendCondition) -> Option<ServiceHealth> {
         let reason = if self.is_ready {
             self.obstacle(self.services.iter().find(|service| service.name == name)?, backends)
@@ -29,6 +31,7 @@ impl SiteState<'_> {
         Some(ServiceHealth { serving: reason.is_none(), reason: reason.map(str::to_owned) })
     }
 
+    /// Returns why clients of the service should not be sent to this site, or `None` if they may.
     fn obstacle(&self, service: &ServiceSpec, backends: BackendCondition) -> Option<&'static str> {
         let serves = |backend: &BackendSpec| {
             let is_here = backend.site.is_empty() || self.site.is_empty() || backend.site == self.site;

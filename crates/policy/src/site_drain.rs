@@ -16,6 +16,8 @@ use super::name_lookup;
 type Prepared = Result<(Vec<OverrideRequest>, Done), Refusal>;
 
 impl Actions<'_> {
+    /// Returns the override for `phalanx drain --site`, and its result. Without `force`, it refuses to drain an
+    /// unreachable site, or one that clients still need.
     pub(super) fn prepare_site_drain(&self, order: &Order, site: &str, vips: &Advertisements) -> Prepared {
         refuse_other_fields(order)?;
         let (lasts, members) = (time(order.for_ms, "for_ms")?, self.members_at(site)?);
@@ -59,11 +61,13 @@ impl Actions<'_> {
         Ok((vec![OverrideRequest { lasts, ..request(order, site, OverrideValue::Drain) }], done))
     }
 
+    /// Returns the override for `phalanx undrain --site`, and its result.
     pub(super) fn prepare_site_undrain(&self, order: &Order, site: &str) -> Prepared {
         refuse_other_fields(order)?;
         refuse_if(order.for_ms.is_some(), "for_ms", "undrain only clears an override; omit it")?;
         refuse_if(order.dry_run, "dry_run", "only a drain has a dry run; omit it")?;
-        // The members of a drained site may all be switched off.
+        // The members of a drained site may all be switched off, so the name is validated only if the site is not
+        // drained.
         let done = if self.exchange.overrides().is_site_drained(self.now, site) {
             format!("site {site}: override cleared; its members advertise their routes again")
         } else {
@@ -73,6 +77,7 @@ impl Actions<'_> {
         Ok((vec![request(order, site, OverrideValue::File)], Done { done, ..Done::default() }))
     }
 
+    /// Returns the members at `site`. The list may be empty if the site is unreachable. Refuses an unknown site.
     fn members_at(&self, site: &str) -> Result<Vec<&MemberView>, Refusal> {
         let named = || self.cluster.members.iter().filter(|member| !member.metadata.site.is_empty());
         let members: Vec<_> = named().filter(|member| member.metadata.site == site).collect();
@@ -91,7 +96,8 @@ impl Actions<'_> {
         Err(Refusal::Invalid("site", format!("no member is at site {}; {advice}", shown(site))))
     }
 
-    /// Says what the drain does for the clients that only DNS or another poller of the health route can move.
+    /// Returns the warnings about clients that a withdrawn route does not move. Only DNS or another poller of
+    /// `/healthz/services/NAME` can move them.
     fn warnings_for_pollers(
         &self,
         site: &str,
@@ -118,7 +124,7 @@ impl Actions<'_> {
         warnings
     }
 
-    /// Describes what clients would lose by the drain.
+    /// Describes what clients would lose by the drain: the last site that owns connections, or the last route to a VIP.
     fn risk_of_draining(&self, site: &str, vips: &Advertisements) -> Option<String> {
         let (now, overrides) = (self.now, self.exchange.overrides());
         // The members of a site that was just drained may not have gossiped that yet.

@@ -33,6 +33,7 @@ pub fn outages(events: &[Event], lasts: impl Fn(&str) -> bool) -> Vec<Outage> {
     for event in events.iter().filter(|event| event.code.as_deref() == Some(Code::SiteUnreachable.name())) {
         let Some(site) = &event.subject.site else { continue };
         let is_heal = event.level == ChangeLevel::Info;
+        // A heal ends the site's open outage. A second cut without a heal means that the member has stopped meanwhile.
         if let Some(open) = outages.iter_mut().rfind(|one| one.site == *site && matches!(one.end, End::Lasts))
         {
             open.end = if is_heal { End::HealedAt(event.at_ms) } else { End::Unknown };
@@ -41,6 +42,7 @@ pub fn outages(events: &[Event], lasts: impl Fn(&str) -> bool) -> Vec<Outage> {
             outages.push(Outage { site: site.clone(), began_ms: event.at_ms, end: End::Lasts });
         }
     }
+    // These sites are no longer unreachable, but no event says since when.
     for outage in outages.iter_mut().filter(|one| matches!(one.end, End::Lasts) && !lasts(&one.site)) {
         outage.end = End::Unknown;
     }
@@ -70,7 +72,8 @@ pub fn mark_explained(
 }
 
 impl Outage {
-    /// Failures go with the cut, and recoveries with the heal.
+    /// Whether this outage can explain the event by its time. A failure must coincide with the cut, and a recovery with
+    /// the heal.
     fn coincides_with(&self, event: &Event) -> bool {
         let is_near = |at_ms: u64| event.at_ms.abs_diff(at_ms) <= NOTICED_WITHIN_MS;
         let is_recovery = event.level == ChangeLevel::Info;

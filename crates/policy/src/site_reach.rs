@@ -35,7 +35,7 @@ pub struct SiteMember {
     pub site: String,
     /// `Down` if it is lost.
     pub liveness: Liveness,
-    /// That of the QUIC connection, if one is open.
+    /// The round-trip time of the QUIC connection, if one is open.
     pub round_trip: Option<Duration>,
     /// Its forwarder answers this member's echoes. Its liveness proves no direct path, because third members relay probes.
     pub answers_echoes: bool,
@@ -50,7 +50,8 @@ pub const ASK_EVERY: Duration = Duration::from_secs(2);
 /// With more sites than this, a member asks less often.
 const FEW_SITES: usize = 5;
 
-/// How long a member uses the [`Reports`] of this many sites. Each lists all sites, so this keeps their traffic constant.
+/// How long a member uses the [`Reports`] of this many sites before it asks again. Each site's report lists all sites,
+/// so the time grows with the square of their number, which keeps the traffic constant.
 pub fn report_lifetime(sites: usize) -> Duration {
     ASK_EVERY * (sites.pow(2) / FEW_SITES.pow(2)).max(1) as u32
 }
@@ -79,6 +80,7 @@ impl SiteReach<'_> {
         names.extend(&self.unmet);
         names.remove("");
         let mut sites: Vec<SiteStatus> = names.into_iter().map(|name| self.site(name, reports)).collect();
+        // Each site's links are those that one of its members has reported. For this site, they are this member's own.
         let own = sites.clone();
         for site in &mut sites {
             let report = if site.name == self.own_site { Some(&own) } else { reports.get(&site.name) };
@@ -109,7 +111,8 @@ impl SiteReach<'_> {
             let about = (Code::SiteUnreachable, Subject::site(site));
             let condition = condition!(about, Severity::Warning, "site unreachable", detail, %site)
                 .with_changing_figures();
-            // A member that has just joined has no connection yet, and a third site's report may be outdated.
+            // Only a site whose members are all lost is reported without delay. Otherwise a member may just have joined
+            // and have no connection yet, or a third site's report may be outdated.
             let is_lost = unreachable.members == 0 && unreachable.lost > 0;
             found.push(if is_lost { condition.at_once() } else { condition });
         }
@@ -128,6 +131,7 @@ impl SiteReach<'_> {
         found
     }
 
+    /// Counts a site's members, and says whether this member reaches the site directly.
     fn site(&self, name: &str, reports: &Reports) -> SiteStatus {
         let all = || self.members.iter().filter(|member| member.site == name);
         let count = |liveness| all().filter(|member| member.liveness == liveness).count() as u32;
@@ -152,6 +156,7 @@ impl SiteReach<'_> {
         }
     }
 
+    /// Words the problem of an unreachable `site`: its likely cause, and its effect on clients and on changes.
     fn describe(
         &self,
         site: &SiteStatus,
@@ -163,6 +168,7 @@ impl SiteReach<'_> {
         let members: Vec<String> =
             self.members.iter().filter(|one| one.site == *name).map(|one| named(one.id)).collect();
         let members = if members.is_empty() { String::new() } else { format!(" ({})", list(&members)) };
+        // If a third site still reaches the site, only the direct link has failed.
         let third =
             sites.iter().find(|other| other.links.iter().any(|link| link.to == *name && link.reachable));
         let (cause, changes) = match third.filter(|_| site.members > 0) {

@@ -36,7 +36,7 @@ pub fn explanation(own: Explain, replies: Replies) -> Explain {
         }
     }
     if best.service.is_none() && !silent.is_empty() {
-        // This site's rows say nothing about another's.
+        // A silent site may have the service. This site's rows say nothing about that site's, so they are left out.
         let verdict = "this site has no such service".to_owned();
         best = Explain {
             site: None,
@@ -126,6 +126,7 @@ pub fn add_service(own: &mut ServiceStatus, other: &ServiceStatus, is_foreign: b
             *pins += more;
         }
         ours.health_unknown &= theirs.health_unknown;
+        // Another site's result is shown only for a backend that this site does not check.
         if ours.health == BackendHealth::Unchecked && !ours.awaits_check {
             ours.health = theirs.health;
             ours.awaits_check = theirs.awaits_check;

@@ -75,7 +75,8 @@ pub enum HealthSource<'a> {
 }
 
 impl HealthSource<'_> {
-    /// Returns true if an unhealthy backend is a problem of its own. A failed member is one problem, not two.
+    /// Returns true if an unhealthy backend is a problem of its own. The server of a failed member is not, because that
+    /// member is reported already.
     pub fn confirms_failure(self) -> bool {
         match self {
             Self::Check(health) => health != Some(Health::Healthy),
@@ -167,7 +168,7 @@ fn unhealthy_backends(
     let shared = if by_host.is_empty() { HashSet::new() } else { shared_hosts(services) };
     let mut found = Vec::new();
     for (host, failed) in by_host {
-        // More of a shared host's checks may be about to fail.
+        // More checks of a host with many backends may be about to fail. The delay lets them become one problem.
         let delay = if shared.contains(&host) { SETTLE_TIME } else { Duration::ZERO };
         if failed.len() > FEW_BACKENDS {
             let FailedBackend { service: (_, service), reason, .. } = failed[0];

@@ -10,6 +10,7 @@ pub fn is_superseded(current: &View, queued: &View, next: &View) -> bool {
     only_adds(current, queued) && only_adds(queued, next)
 }
 
+/// Whether `after` has all members of `before` with the same boot and generation, and shows no leave or partition.
 fn only_adds(before: &View, after: &View) -> bool {
     let keeps_all = before.members.iter().all(|old| {
         after.get(old.id).is_some_and(|new| (new.boot, new.generation) == (old.boot, old.generation))

@@ -30,6 +30,8 @@ impl Actions<'_> {
         }
         let now = self.now;
         let overrides = self.exchange.overrides();
+        // An override can outlast its backend or member, so subjects are looked up among the overrides as well as in
+        // the configuration.
         let overridden = name_lookup::overridden_subjects(overrides, now, order);
         let resolved =
             self.targets(order).map(|targets| targets.iter().flat_map(Target::subjects).collect::<Vec<_>>());
@@ -50,6 +52,7 @@ impl Actions<'_> {
             let name = name_lookup::describe(overrides, subject);
             let file = self.effective.configured.value_of(self.local, subject);
             let is_set = overrides.get(now, subject).is_some();
+            // An undrain clears only the subject's own override, so it would have no effect in these two cases.
             if !is_set && file.as_deref() == Some("drain") {
                 return Err(Refusal::Conflict(format!(
                     "{name} is drained in its service's definition, not by an override; set drain = false there, and reload or apply it; a Kubernetes node drains until it has a ready pod"
@@ -81,7 +84,8 @@ impl Actions<'_> {
         Ok((requests, Done { done: results.join("; "), warnings, ..Done::default() }))
     }
 
-    /// Returns a warning if `subject` was drained for a failure that still lasts. Nothing then stops its return beside its substitute.
+    /// Returns a warning if `subject` was drained for a failure, and is still unhealthy. After the undrain, it takes
+    /// connections beside its substitute as soon as it passes a check.
     fn warn_of_return(&self, subject: &Subject) -> Option<String> {
         let Subject::Backend(key, backend) = subject else { return None };
         let overrides = self.exchange.overrides();
@@ -146,7 +150,10 @@ impl Actions<'_> {
         (requests, Done { done, warnings: phalanx_config::first(warnings.into_iter()), ..Done::default() })
     }
 
-    /// Returns the request that undrains `subject`, unless it only has a weight that it keeps.
+    /// Returns the request that undrains `subject`.
+    ///
+    /// With `keep_weight`, the request restores the weight that the drain has replaced. There is none if the override
+    /// is only a weight.
     fn clearing(&self, order: &Order, subject: Subject) -> Option<OverrideRequest> {
         if let Some(set) = self.exchange.overrides().get(self.now, &subject).filter(|_| order.keep_weight)
             && let Some(weight) = set.weight(self.now)

@@ -155,6 +155,7 @@ impl ControlDriver {
         let forwarder = Arc::clone(&self.forwarder);
         self.start(ran_at);
         loop {
+            // The core says how long the task may sleep, and which of the forwarder's events end the sleep early.
             let Sleep { interval, wake_on } = self.core.sleep();
             let sleep = alarm.sleep_until(status_at.min(ran_at + interval));
             let has_events =
@@ -170,10 +171,12 @@ impl ControlDriver {
                 Some(event) = inboxes.peers.recv() => {
                     // Frames arrive in bursts. Batching lets one round of the replicator serve many of them.
                     with_waiting(event, || inboxes.peers.try_recv()).take(PEER_EVENT_BATCH).for_each(|event| self.handle_peer(event));
-                    // The forwarder's events are cheaper in one batch per poll interval.
+                    // Frames do not bring the timers forward, because the forwarder's events are cheaper in one batch
+                    // per poll interval.
                     let next = self.core.sleep();
                     runs_timers = Instant::now() >= ran_at + next.interval;
-                    // The acknowledgements share a datagram with the records of an imminent poll.
+                    // If the next poll is imminent, the acknowledgements wait for it, and share a datagram with its
+                    // records.
                     if !runs_timers && next.wake_on.is_none() && !self.core.replicator().should_flush() {
                         continue;
                     }
@@ -208,11 +211,14 @@ impl ControlDriver {
                 continue;
             }
             let now = Instant::now();
+            // A long turn of this task must not count as a pause, which would mark all records as stale.
             self.core.limit_pause(now, self.shared.lease.take_longest_pause());
             self.core.handle_timeout(now);
             self.connection_log.write(self.core.take_ended_connections());
             ran_at = now;
             self.drain(now);
+            // A leaving member transfers its flows only once routers have stopped sending to it, and its successor's
+            // hooks have moved the VIPs.
             if self.leave.withdrawn_at.is_some_and(|at| {
                 !self.advertising.withdrawal.is_pending(now)
                     && !self.advertising.awaits_successor(self.state.file(), now - at)
@@ -238,6 +244,8 @@ impl ControlDriver {
         self.reconcile();
     }
 
+    /// Shuts the member down: closes its sessions, gives up its lease, and reports the result of a leave. Returns
+    /// `ended` with what the leave has left behind.
     async fn end(mut self, mut ended: Ended) -> Ended {
         let file = self.state.file();
         let has_successor = policy::leave::has_successor(self.core.view(), file.member.id);
@@ -248,7 +256,8 @@ impl ControlDriver {
             && !has_successor
             && broken > 0
         {
-            // Nobody would remove a Kubernetes node's maps when Phalanx is uninstalled.
+            // The pinned maps let the next start continue the connections. A Kubernetes node keeps none, because nobody
+            // would remove them when Phalanx is uninstalled.
             *keeps_maps = file.node_name().is_none() && self.checkpoint.store_stop(&*self.forwarder);
             leave::log_stop(broken, *keeps_maps);
         }
@@ -256,6 +265,8 @@ impl ControlDriver {
         self.links.peers().shutdown().await;
         self.forwarder.renew_lease(Duration::ZERO);
         self.forwarder.set_lease_grace(Duration::ZERO);
+        // Routers go on sending for a while. Without a filter, the kernel would route those packets back, or reset
+        // connections that other members now serve.
         if let Ended::Left { dropping_for, .. } = &mut ended {
             let plan = self.core.planner().plan();
             let peers = self.next_hops.l2_peers();
@@ -269,6 +280,7 @@ impl ControlDriver {
         self.core.end_half_closed_connections();
         self.connection_log.write(self.core.take_ended_connections());
         self.connection_log.flush().await;
+        // The next start must not form a cluster without the members that now have the connections.
         let successors = policy::leave::successors(self.core.view(), self.state.file().member.id);
         self.leave.store_successors(successors.collect()).await;
         if !self.leave.is_hurried {
@@ -283,8 +295,10 @@ impl ControlDriver {
 
     // Inputs.
 
+    /// Handles the queued events of the membership layer in order. Returns why the daemon ends, if one of them ends it.
     fn handle_membership_events(&mut self, mut events: VecDeque<MembershipEvent>) -> Option<Ended> {
         while let Some(event) = events.pop_front() {
+            // Each view costs a row table, so one that only adds members is skipped if the next view does too.
             if let Some(view) = event.view()
                 && let Some(next) = events.iter().find_map(MembershipEvent::view)
                 && is_superseded(self.core.view(), view, next)
@@ -300,9 +314,11 @@ impl ControlDriver {
         None
     }
 
+    /// Passes one event of the membership layer to the parts that it concerns. Returns why the daemon ends, if it does.
     fn handle_membership(&mut self, event: MembershipEvent) -> Option<Ended> {
         match event {
             MembershipEvent::View(view, heard) => {
+                // Without a route to its peers, this member's view says nothing about their failures.
                 if !self.roster.lacks_route_to_peers() {
                     let rows = self.core.planner().rows.current();
                     self.queries.incidents.watch_members((self.core.view(), &view), &rows, &heard);
@@ -373,6 +389,7 @@ impl ControlDriver {
             self.handle_forgotten(id, Some(reason));
         }
         self.store_checkpoint();
+        // A member takes a new address only at its start, so it leaves in order to be restarted.
         if !self.leave.sequence.is_requested()
             && let Some(address) = self.state.file().member.better_address(&System::default())
         {
@@ -421,6 +438,8 @@ impl ControlDriver {
         was_lost
     }
 
+    /// Reports that a lost member is no longer listed, and drops its name and its server. Without a `reason`, an
+    /// operator has asked for that.
     fn handle_forgotten(&mut self, id: MemberId, reason: Option<Forgotten>) {
         self.log.handle_forgotten(id, reason, &self.roster);
         phalanx_status::names::forget(id);
@@ -429,6 +448,7 @@ impl ControlDriver {
         self.state.inputs.ticks.advance();
     }
 
+    /// Passes the current lost members to the next hops, the reconciler's inputs and the verdicts.
     fn read_lost_members(&mut self) {
         let lost = self.roster.lost_addresses();
         if lost != self.state.inputs.lost {
@@ -440,7 +460,7 @@ impl ControlDriver {
 
     // Outputs.
 
-    /// Passes on the pending outputs of the core.
+    /// Sends the core's pending frames, and passes each of its events to the part that acts on it.
     fn drain(&mut self, now: Instant) {
         self.links.flush(now, &mut self.core);
         while let Some(event) = self.core.poll_event() {
@@ -473,6 +493,7 @@ impl ControlDriver {
         self.checkpoint.store(self.state.file(), services, &self.core, &*self.forwarder);
     }
 
+    /// Publishes a snapshot of the member's state for the admin API.
     fn publish_status(&mut self, now: Instant) {
         let counters = self.core.counters();
         self.log.counters.evicted_flows = counters.evicted_flows;
@@ -502,6 +523,7 @@ impl ControlDriver {
         self.take_leave_steps(steps);
     }
 
+    /// Carries out the steps that the leave sequence has returned.
     fn take_leave_steps(&mut self, steps: &[LeaveStep]) {
         for step in steps {
             match step {

@@ -119,6 +119,7 @@ impl Reconciler {
         // The first rebuild prepares the tables of the other sites.
         inputs.health.advance();
         let mut applied = Applied::default();
+        // The caller starts the drivers with this configuration and its checks, so neither is issued as a change.
         applied.configuration.update(same(desired.configuration()));
         applied.checks.update(same(desired.configuration()));
         Self { inputs, desired, applied, rebuilds: Rebuilds::default() }
@@ -152,10 +153,13 @@ impl Reconciler {
         if let Some(change) = self.poll_difference() {
             return Some(change);
         }
+        // Everything is in force now, including the status, so the waiting clients may get their replies.
         self.rebuilds.send_replies();
         self.begin_rebuild(now, verdicts)
     }
 
+    /// Returns the first kind of [`Change`] whose inputs differ from those that it was last issued for, and notes it as
+    /// issued. The order of the tests is the order in which changes take effect.
     fn poll_difference(&mut self) -> Option<Change> {
         let Self { inputs, desired, applied, rebuilds } = self;
         let Desired { overlay, selection, .. } = &*desired;

@@ -114,7 +114,7 @@ impl Advertising {
         self.withdrawal.handle_timeout(now, file, forwarder, &self.advertiser, &self.problems);
     }
 
-    /// Leaves the routes of the VIPs that a peer serves better to that peer.
+    /// Tells the advertiser which VIPs a peer serves better, so that this member leaves their routes to that peer.
     pub(super) fn compare_backends(
         &self,
         file: &Config,
@@ -123,6 +123,7 @@ impl Advertising {
         view: &ClusterView,
         reachability: &super::reachability::Reachability,
     ) {
+        // There are three causes, and the first one found names the reason. First, this site has no usable backend.
         let mut vips = if file.cluster.owner_site != OwnerSite::Any {
             let members: Vec<_> =
                 view.members.iter().map(|member| (member.id, member.metadata.site.as_str())).collect();
@@ -133,6 +134,7 @@ impl Advertising {
         } else {
             BTreeMap::new()
         };
+        // Second, a peer reaches backends or clients that this member does not.
         for (vip, peer) in reachability.verdict.better_served() {
             let lost =
                 if reachability.outage.clients.is_empty() { "backend" } else { "backend or no client" };
@@ -140,6 +142,7 @@ impl Advertising {
                 format!("this member reaches no {lost} of one of its services, but another member does");
             vips.entry(vip).or_insert(BetterServed { why, ..BetterServed::default() }).peers.insert(peer);
         }
+        // Third, another site's offer has a healthy backend for the VIP, and this site has none.
         if file.has_local_sites() {
             let anycast = AnycastHealth::new(&effective.services, health);
             let remote = view.remote().map(|member| member.id).collect();

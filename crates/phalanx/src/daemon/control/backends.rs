@@ -92,6 +92,7 @@ impl Backends {
         }
     }
 
+    /// Logs the changes of health, and records them as events. `names` supplies the names of the services.
     pub(super) fn report_changes(
         &mut self,
         now: Instant,
@@ -124,6 +125,7 @@ impl Backends {
         Ok(())
     }
 
+    /// Starts and stops health checks, so that they match `services`.
     pub(super) fn reload_checks(&mut self, services: &EffectiveServices, is_joining: bool) {
         if let Err(error) = self.checks.run(self.verdicts.reload_checks(services, is_joining)) {
             tracing::error!(%error, "cannot reload health checks");

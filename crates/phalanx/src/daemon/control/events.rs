@@ -92,7 +92,8 @@ impl EventLog {
         self.add_to_history(EventKind::Other, ChangeLevel::Error, &format!("reload refused: {error}"));
     }
 
-    /// Reports an event that the `roster` has taken. Its member `was_lost` before.
+    /// Reports a membership event, which `roster` has already handled. `was_lost` is true if the event's member was
+    /// listed as lost until now.
     pub(super) fn handle_member_event(&mut self, event: MemberEvent, was_lost: bool, roster: &Roster) {
         match event {
             // Most of these clear before an operator could react. `Monitors::check_view` reports those that persist.
@@ -132,7 +133,8 @@ impl EventLog {
         self.problems.history().add(kind, level, Subject::default(), text);
     }
 
-    /// Adds a change of the view to the history.
+    /// Adds a change of the view to the history, unless this host has no route to its peers. Its view then keeps
+    /// changing, and says nothing about them.
     fn add_view_change(&self, roster: &Roster, subject: Subject, level: ChangeLevel, text: &str) {
         if !roster.lacks_route_to_peers() {
             self.problems.history().add(EventKind::Member, level, subject, text);
@@ -183,6 +185,8 @@ impl EventLog {
         }
     }
 
+    /// Reports each lost member as a problem, or this host's lack of routes if that explains the loss.
+    ///
     /// Call it once per second, because the routes to the peers may change.
     pub(super) fn report_lost(&mut self, now: Instant, roster: &Roster) {
         let lacks_route = roster.lacks_route_to_peers();
@@ -206,6 +210,8 @@ impl EventLog {
             };
             let about = (Code::MemberDown, Subject::member(id.0));
             let down = condition!(about, Severity::Warning, "member down", detail, member = %id, name = Self::name_field(id), address = roster.address_of(id).map(display), reason = %"Confirmed");
+            // The member may only seem lost because this host lacked a route. It is reported once it has had time to
+            // return.
             if self.lost_without_route.contains(&id) {
                 (!lacks_route).then(|| down.raise_after(RETURN_TIME))
             } else {
@@ -215,6 +221,7 @@ impl EventLog {
         self.lost_reporter.report(now, roster.lost().filter_map(|(id, ..)| down(id)).chain(isolation));
     }
 
+    /// Reports that a member is suspected, responds again, or is down.
     fn report_liveness(&self, id: MemberId, liveness: Liveness, roster: &Roster) {
         let (name, address) = (roster.name_of(id), roster.address_of(id).map(display));
         match liveness {
@@ -281,6 +288,7 @@ impl EventLog {
         self.report_lost(Instant::now(), roster);
     }
 
+    /// Logs and counts an event of the control core, and reports the problems that it shows.
     pub(super) fn handle_core_event(&mut self, event: &ControlEvent, view: &View, roster: &Roster) {
         match event {
             ControlEvent::Installed(_) => self.plan_reporter.report(Instant::now(), []),

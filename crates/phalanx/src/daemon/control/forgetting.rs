@@ -23,6 +23,7 @@ pub(super) struct Forgetting {
 }
 
 impl Forgetting {
+    /// Validates a request to forget member `id`. A member that is in the view cannot be forgotten.
     pub(super) fn of(
         id: MemberId,
         local: &MemberConfig,
@@ -41,7 +42,8 @@ impl Forgetting {
         Ok(Self { id, name, is_seed, local: local.id, view: Arc::clone(view) })
     }
 
-    /// Replies when the peers have answered or timed out. `was_lost` says whether this member has listed it.
+    /// Asks all peers to forget the member, and replies when they have answered or timed out. `was_lost` is true if
+    /// this member had listed it as lost.
     pub(super) fn tell_peers(self, was_lost: bool, peers: Peers, reply: Reply) {
         tokio::spawn(async move {
             let (replies, missing) =

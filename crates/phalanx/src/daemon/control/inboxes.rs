@@ -34,7 +34,7 @@ pub(in crate::daemon) struct Inboxes {
 }
 
 impl Inboxes {
-    /// The lengths of the channels whose senders cannot tell them.
+    /// The lengths of the unbounded channels. Only the receiver of such a channel can read its length.
     pub(super) fn lengths(&self) -> Vec<(&'static str, usize)> {
         vec![
             ("membership", self.membership.len()),

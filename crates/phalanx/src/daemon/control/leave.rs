@@ -47,7 +47,8 @@ impl Leave {
     pub(super) async fn store_successors(&self, successors: Vec<MemberId>) {
         let Some(directory) = self.directory.clone() else { return };
         let (stored, done) = tokio::sync::oneshot::channel();
-        // The runtime would wait for a blocking task. The directory reports a failure itself.
+        // This uses a plain thread, because the runtime would wait for a blocking task at the exit. The directory
+        // reports a failure itself.
         let _ = std::thread::Builder::new()
             .spawn(move || stored.send(directory.store_successors(&successors, wall_ms())));
         let _ = tokio::time::timeout(STORED_WITHIN, done).await;
@@ -92,6 +93,7 @@ impl Leave {
         forwarder.visit(&RowSet::All, &mut |record| {
             if Counted::Established.includes(record, None) {
                 held += 1;
+                // A connection also breaks if no other member advertises its VIP, whoever has its record.
                 let is_unreachable = self.abandoned_vips.contains(&record.key.destination_address());
                 unreplicated += u64::from(all || is_unreachable || replicator.is_unprotected(&record.key));
             }

@@ -38,7 +38,7 @@ impl Links {
         &self.peers
     }
 
-    /// Sends a request to `members`. Their replies return to the control task.
+    /// Sends a request to `members` without waiting. Their replies return to the control task, wrapped by `then`.
     pub(super) fn ask<R: peer_rpc::Request + 'static>(
         &self,
         members: Vec<MemberId>,

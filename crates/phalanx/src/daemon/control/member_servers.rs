@@ -91,8 +91,10 @@ impl MemberServers {
         self.peers.remove(&id);
     }
 
-    /// Finds the services that list this host's server, while it is unhealthy or drained. The host's own connections to
-    /// them are balanced from then on, also after it has recovered, because some have gone to other backends.
+    /// Finds the VIPs whose services list this host's server as a backend, while that server is unhealthy or drained.
+    ///
+    /// The host's own connections to such a VIP are balanced from then on, instead of going to its own server. That
+    /// continues after the server has recovered, because some connections have gone to other backends.
     pub(super) fn bypass_failed_server(&mut self, services: &[ServiceSpec], health: &HealthTable) {
         let before = std::mem::take(&mut self.bypassed);
         for service in services.iter().filter(|service| !service.method.translates()) {
@@ -107,6 +109,8 @@ impl MemberServers {
         }
     }
 
+    /// Tells the host's setup what its own servers need: the VIPs, which of them are on standby, and the members that
+    /// may send through a tunnel.
     pub(super) fn prepare_host(&mut self, file: &Config, services: &EffectiveServices, view: &View) {
         let has_tunnels = on_members(services).any(|(service, _)| service.method == Method::Gue);
         let members = view.members.iter().map(|member| member.address.ip()).chain([file.member.address]);
@@ -126,8 +130,8 @@ impl MemberServers {
         });
     }
 
-    /// Lists the ports of the services that have a server on this host. A joining member lists none, because it does not
-    /// know all members yet that send to that server.
+    /// Lists the ports of the services that have a server on this host. A joining member lists none, because it does
+    /// not yet know all the members that send to that server.
     pub(super) fn served_ports(&self, file: &Config, services: &[ServiceSpec], view: &View) -> Vec<Ports> {
         // A Kubernetes node's own proxy serves a packet that bypasses the forwarder.
         if !view.has_joined(file.member.id) || file.node_name().is_some() {
@@ -215,6 +219,8 @@ impl MemberServers {
                     is_wavering: peer.presence == Presence::Active && offers.is_wavering(*id, *service),
                     reason,
                 };
+                // The presumed holder's server must not fail for its silence or its lost link, or a standby would get
+                // its connections early.
                 let is_holder = presumed_holders.get(service) == Some(id);
                 let presence = match peer.presence {
                     Presence::Suspected | Presence::Down { .. } if is_holder => Presence::Active,
@@ -230,6 +236,7 @@ impl MemberServers {
                 roles.leaving.insert(*id);
             }
         }
+        // This member's own server may pass its check although clients cannot reach it, so that state is reported too.
         let own = offers.own_servers();
         for (service, state) in &own.states {
             if let ServerState::Unreachable(reason) = state
@@ -247,6 +254,8 @@ impl MemberServers {
         if own.is_leaving {
             roles.leaving.insert(file.member.id);
         }
+        // The order of preference is that of the VIP's election, with usable servers first, and the presumed holder
+        // before all.
         for (service, _) in on_members(services).filter(|(_, settings)| settings.active == Active::One) {
             let mut members = offers.preference(service.address);
             let state = |id: &MemberId| offers.servers(*id)?.states.get(&service.key());
@@ -268,6 +277,7 @@ impl MemberServers {
         Some(reports)
     }
 
+    /// Updates each peer's server, offer and presence from the view and the offers.
     fn update_peers(&mut self, now: Instant, local: MemberId, view: &View, offers: &Advertisements) {
         for member in view.members.iter().filter(|member| member.id != local) {
             let known = self.peers.remove(&member.id).map(|peer| peer.offer);
@@ -285,7 +295,8 @@ impl MemberServers {
                 BackendSpec::of_member(member.id, member.address.ip(), &metadata.name, &metadata.site);
             self.peers.insert(member.id, Peer { server, offer, presence });
         }
-        // The connections of a member that has left continue, as those of any removed backend do.
+        // A failed member's server stays listed as down, unless another member has taken its address. The server of a
+        // member that has left is removed, and its connections continue, as those of any removed backend do.
         self.peers.retain(|id, peer| match peer.presence {
             _ if view.get(*id).is_some() => true,
             _ if view.members.iter().any(|member| member.address.ip() == peer.server.address) => false,

@@ -41,10 +41,13 @@ impl OverrideDriver {
         self.store.saved()
     }
 
+    /// Tells the overrides the names of the configured services, for messages and for members of version 0.2.
     pub(super) fn name_services(&mut self, services: &[ServiceSpec]) {
         self.exchange.set_services(services.iter().map(|service| (service.key(), service.name.clone())));
     }
 
+    /// Tells the overrides which backends are configured, so that the limit on records evicts those of other backends
+    /// first.
     pub(super) fn list_backends(&mut self, services: &[ServiceSpec]) {
         let backends = services
             .iter()
@@ -125,6 +128,7 @@ impl OverrideDriver {
         let timed = requests.iter().filter(|request| request.lasts.is_some());
         phalanx_config::first(timed.filter_map(|request| {
             let set = self.current().get(now, &request.subject).filter(|set| set.ends.is_none())?;
+            // A drain remembers the weight that it replaces, so that weight does return.
             if request.value == OverrideValue::Drain && matches!(set.value, OverrideValue::Weight(_)) {
                 return None;
             }
@@ -136,7 +140,9 @@ impl OverrideDriver {
         }))
     }
 
+    /// Adds an event about an override to the history.
     fn record(&self, level: phalanx_admin::ChangeLevel, subject: &Subject, text: &str) {
+        // A starting member learns of overrides that were set before its start. The history has those already.
         let is_old = self.current().latest(subject).is_some_and(|set| set.version.at_ms < self.started_ms);
         if is_old && level == Info && phalanx_forwarder::engine::wall_ms() < self.started_ms + CATCH_UP_MS {
             return;

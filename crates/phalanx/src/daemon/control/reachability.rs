@@ -78,8 +78,10 @@ impl Reachability {
         self.verdict.flows.better().is_some()
     }
 
-    /// Tests the routes to the clients whose replies were dropped, and asks the peers for their gateways if that is due. The
-    /// forwarder does not see the replies of this host's own server, but their handshakes stay `waiting`.
+    /// Tests the routes to the clients whose replies may be lost, and asks the peers for their gateways if that is due.
+    ///
+    /// The forwarder reports the replies that it could not route. It does not see those of this host's own server, so
+    /// `waiting` has the VIP and client of that server's open handshakes.
     pub(super) fn test_paths(
         &mut self,
         now: Instant,
@@ -97,7 +99,8 @@ impl Reachability {
         }
     }
 
-    /// Renews the verdict. Returns the peers to ask what they serve, if that is due.
+    /// Collects this member's outage and its contact with others, and renews the verdict. Returns the peers to ask what
+    /// they serve, if that is due.
     pub(super) fn judge(
         &mut self,
         now: Instant,
@@ -124,7 +127,8 @@ impl Reachability {
         self.queries.poll_query(now, &evidence)
     }
 
-    /// Blocks the member if a bypass of its forwarder lasts, or if its hand-offs reach no peer.
+    /// Marks the member as unable to forward, if another tc program keeps bypassing its forwarder, or if its hand-offs
+    /// reach no peer.
     fn add_lost_echoes(&mut self, now: Instant, outage: &mut Outage, observer: &Observer<'_>) {
         let loses_echoes = loses_only_echoes(observer.core.view(), observer.file.member.id, observer.links);
         self.loses_echoes_since = loses_echoes.then(|| self.loses_echoes_since.unwrap_or(now));
@@ -149,7 +153,8 @@ impl Reachability {
         has_changed
     }
 
-    /// Answers a peer that cannot serve the `asked` services, some of them because of these `clients`.
+    /// Tells a peer which of the `asked` services this member serves. The peer cannot serve them, some because it does
+    /// not reach these `clients`.
     pub(super) fn serves(
         &mut self,
         observer: &Observer<'_>,
@@ -179,7 +184,8 @@ impl Reachability {
         let of_hand_offs =
             better.filter(|_| outage.has_lost_echoes && observer.bypass.is_none()).map(hand_offs_lost);
         let found = [of_backends, of_clients, of_bypass.or(of_hand_offs)];
-        // A demotion outlasts its cause for a while, and so does its problem.
+        // A demotion outlasts its cause for a while. The last report then stays, so that the demotion keeps its
+        // problem.
         if better.is_none() || found.iter().any(Option::is_some) {
             self.reporters
                 .iter()

@@ -26,7 +26,8 @@ pub(super) struct Rebalance<'a> {
 }
 
 impl Rebalance<'_> {
-    /// Replies when all members have answered or timed out.
+    /// Validates the order, and starts the rebalance in the background. Replies when all members have answered or timed
+    /// out.
     pub(super) fn begin(self, order: RebalanceOrder, reply: Reply) {
         if order.release_pins == Some(true) {
             return self.release_pins(order, reply);
@@ -44,6 +45,7 @@ impl Rebalance<'_> {
         tokio::spawn(async move { drop(reply.send(result.await)) });
     }
 
+    /// Releases a service's pins on this member, and then on all its peers.
     fn release_pins(self, order: RebalanceOrder, reply: Reply) {
         let view = ClusterView::from(&**self.core.view());
         let has_old_member = view.members.iter().any(|member| member.predates(Release::V0_6));
@@ -57,6 +59,7 @@ impl Rebalance<'_> {
         if order.dry_run {
             return drop(reply.send(Ok(done)));
         }
+        // All members get the same timestamp, so that they drop the same pins.
         let timestamp = self.forwarder.timestamp();
         self.core.release_pins(Instant::now(), &service, timestamp);
         self.queries.rebalancer.record(&order, &done);

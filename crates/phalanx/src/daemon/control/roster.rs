@@ -40,6 +40,7 @@ impl Roster {
         &self.remote_sites
     }
 
+    /// Learns the names, addresses and sites of the members in `view`. Those of departed members are kept for messages.
     pub(super) fn set_view(&mut self, view: &ClusterView) {
         names::learn(&view.members);
         let at_sites = view.members.iter().filter(|member| !member.metadata.site.is_empty());
@@ -89,11 +90,11 @@ impl Roster {
         sharing_rows.filter_map(|(_, address, _)| address).collect()
     }
 
-    /// Returns true if the event is about a member that was lost until now.
+    /// Updates the list of lost members. Returns true if the event is about a member that was lost until now.
     pub(super) fn handle_event(&mut self, now: Instant, event: &Event, view: &ClusterView) -> bool {
         match *event {
             Event::MemberUp(id) => self.lost.remove(id),
-            // A member of another site may have left during a partition.
+            // A member of another site may have left during a partition, and so be listed as lost.
             Event::MemberDown { id, reason: DownReason::Left } => self.forget(id),
             Event::MemberDown { id, reason: DownReason::Confirmed } => {
                 let name = names::all().get(id.0).map(str::to_owned);

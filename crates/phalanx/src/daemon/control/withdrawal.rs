@@ -57,6 +57,7 @@ impl Withdrawal {
     pub(super) fn begin(&mut self, now: Instant, advertiser: &Advertiser) {
         let (Phase::Advertising | Phase::Returning(_)) = self.phase else { return };
         let current = advertiser.current();
+        // With BGP, the routes first lose preference, and are withdrawn only once the routers have stopped sending.
         self.phase = if current.uses_bgp() {
             let wait = Wait::new(now);
             advertiser.set_shutdown(Some((wait.stage, self.traffic.packets_per_second)));
@@ -121,7 +122,7 @@ impl Withdrawal {
         let Some(end) =
             wait.advance(now, &self.traffic, advertiser.current().has_other_routes(file.member.id))
         else {
-            // Each new rate makes the peers fetch the offer.
+            // Each new rate makes the peers fetch the offer, so the rate is published only once per sample interval.
             if is_due || wait.stage != stage {
                 advertiser.set_shutdown(Some((wait.stage, packets_per_second)));
             }

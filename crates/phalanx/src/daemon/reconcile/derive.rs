@@ -91,6 +91,8 @@ pub(super) fn derive(
         (None, _) => Arc::new(Selection::first(now, &overlay, inputs)),
     };
 
+    // A joining member must pick the same backends as its peers, so it waits for its first checks and for their
+    // servers.
     let join_wait = selection.backends.awaits_first_results
         || inputs.offered_servers.awaits_offers
         || inputs.has_new_servers();
@@ -149,6 +151,7 @@ impl Overlay {
         }
     }
 
+    /// Whether this overlay was derived from the same inputs, so that it can be reused.
     fn is_of(&self, configuration: &Arc<Configuration>, inputs: &Inputs) -> bool {
         Arc::ptr_eq(&self.configuration, configuration)
             && Arc::ptr_eq(&self.overrides, &inputs.overrides)
@@ -162,6 +165,7 @@ fn lost_nodes<'a>(configuration: &Configuration, inputs: &'a Inputs) -> &'a [IpA
     if configuration.configured.kubernetes.nodes.is_empty() { &[] } else { &inputs.lost }
 }
 
+/// Returns the metadata that this member gossips.
 fn metadata(overlay: &Overlay, inputs: &Inputs) -> Metadata {
     let file = overlay.configuration.file();
     let configured = &overlay.effective.configured;

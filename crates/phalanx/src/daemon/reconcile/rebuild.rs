@@ -74,6 +74,8 @@ impl Reconciler {
         let (reply, in_force) = oneshot::channel();
         let includes =
             |desired: &Desired| Arc::ptr_eq(&desired.selection.overlay.overrides, &self.inputs.overrides);
+        // The reply waits for the first rebuild that includes the overrides: a finished one, the running one, or the
+        // next.
         match &mut self.rebuilds.running {
             _ if includes(&self.desired) => self.rebuilds.replies.push((reply, Ok(()))),
             Some(running) if includes(&running.target) => running.waiting.push(reply),
@@ -98,16 +100,18 @@ impl Reconciler {
             self.desired = target;
             self.rebuilds.replies.extend(waiting.into_iter().map(|reply| (reply, Ok(()))));
         } else {
+            // The same servers would otherwise start another rebuild at once.
             if matches!(cause, Cause::PeerServers) {
                 self.rebuilds.refused_servers = Some(Arc::clone(&sources.peer_servers));
             }
+            // The overrides are not in force yet, so their clients wait for the next rebuild.
             self.rebuilds.waiting.extend(waiting);
         }
         self.rebuilds.conclude(cause, result);
     }
 
-    /// Returns the selection of a prepared reload, which the forwarder may still refuse. Any other prepared rebuild ends
-    /// here.
+    /// Returns the selection of a prepared reload, whose plan the caller must install, and which the forwarder may
+    /// still refuse. A prepared rebuild that only changes backends ends here instead.
     pub(super) fn poll_install(&mut self) -> Option<Arc<Selection>> {
         let prepared = self.rebuilds.running.as_ref().filter(|running| running.is_prepared)?;
         if matches!(prepared.cause, Cause::Backends) {
@@ -122,6 +126,7 @@ impl Reconciler {
         if self.rebuilds.running.is_some() {
             return None;
         }
+        // Reloads come first, because each includes the latest servers, health and overrides too.
         let (cause, sources) = if let Some((new, reply)) = self.rebuilds.reloads.pop_front() {
             let cause = match &new {
                 NewSource::File(new) => Cause::File { reply, needs_restart: self.file().needs_restart(new) },
@@ -131,6 +136,7 @@ impl Reconciler {
                 Ok(sources) => (cause, self.with_latest_servers(sources)),
                 Err(error) => {
                     self.rebuilds.conclude(cause, Err(format!("{error:#}")));
+                    // The refusal must be reported, and another reload may be waiting.
                     return self.poll_change(now, verdicts);
                 }
             }
@@ -152,6 +158,7 @@ impl Reconciler {
         Some(prepare)
     }
 
+    /// Whether the peers offer other servers than those in force, and the forwarder has not refused them yet.
     fn has_untried_servers(&self) -> bool {
         let refused = self.rebuilds.refused_servers.as_ref();
         self.inputs.has_new_servers()

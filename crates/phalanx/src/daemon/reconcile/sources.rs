@@ -40,12 +40,14 @@ impl Sources {
         Ok(Self { file, keys, applied, kubernetes, peer_servers: Arc::default() })
     }
 
-    /// Returns these sources with `new` in place of its predecessor, or the reason why the members of `view` cannot have it.
+    /// Returns these sources with one of them replaced by `new`. Fails if `new` is invalid, or if a member of `view`
+    /// could not run with it.
     pub(super) fn with(&self, new: NewSource, view: &View) -> anyhow::Result<Self> {
         let mut sources = self.clone();
         match new {
             NewSource::File(new) => {
-                // The catalog checks this before it accepts an edit.
+                // Older members may not support a setting. Only the file needs this check, because the catalog makes it
+                // before it accepts an edit.
                 let members = view.members.iter();
                 let members =
                     members.map(|member| (named(member.id), member.address.ip(), &*member.metadata.version));

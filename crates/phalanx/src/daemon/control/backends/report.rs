@@ -72,6 +72,7 @@ impl Report {
             subject: phalanx_status::Subject::backend(service, address),
             ..event(EventKind::Backend, level, &format!("{name} {state}"))
         };
+        // A host with many backends fails in many services at once, so its events wait to be combined.
         if is_shared {
             self.waiting.add(now, (address.address, outcome), event);
         } else {
@@ -79,7 +80,7 @@ impl Report {
         }
     }
 
-    /// Records the waiting events, each host's as one if they are many.
+    /// Records the events whose wait is over. If a host has many of them, one event replaces them all.
     pub(super) fn handle_timeout(&mut self, now: Instant) {
         for ((host, outcome), mut events) in self.waiting.poll(now) {
             if events.len() > FEW_BACKENDS {
@@ -144,6 +145,7 @@ impl Report {
         }
         for (subject, set) in overrides.active(now).filter(|(_, set)| set.cause() == Some(Cause::Failure)) {
             let Subject::Backend(key, backend) = subject else { continue };
+            // An override outlasts the removal of its backend, which is then no problem any more.
             if !services.iter().any(|service| {
                 service.key() == *key && service.backends.iter().any(|one| one.key() == *backend)
             }) {
@@ -167,6 +169,7 @@ impl Report {
     }
 }
 
+/// Words a finding of the verdicts as a problem for the operator.
 fn describe(finding: Finding, names: &Overrides) -> Condition {
     match finding {
         Finding::SeveralPrimaries { service: key, backends, clients_wait } => {
@@ -205,6 +208,7 @@ fn describe(finding: Finding, names: &Overrides) -> Condition {
     }
 }
 
+/// Logs that a service has stopped failing open, or has stopped using its spares.
 fn log_recovery(spec: &ServiceSpec, before: &HealthTable, health: &HealthTable) {
     let key = spec.key();
     let service = &spec.name;

@@ -35,6 +35,8 @@ impl ControlDriver {
         self.drain(Instant::now());
     }
 
+    /// Takes the tables that a worker thread has prepared, and reports the changes of health that take effect with
+    /// them.
     pub(super) fn handle_prepared(&mut self, now: Instant, mut prepared: Prepared) {
         crate::malloc_arenas::trim_after_rebuild(prepared.draft.plan.services.len());
         let changes = std::mem::take(&mut prepared.unreported);
@@ -48,6 +50,7 @@ impl ControlDriver {
         self.state.handle_prepared();
     }
 
+    /// Passes one change to the driver that carries it out.
     fn apply(&mut self, now: Instant, change: Change) {
         match change {
             Change::Install(selection) => self.install(now, &selection),
@@ -88,7 +91,8 @@ impl ControlDriver {
         }
     }
 
-    /// Runs the step of a reload that can fail before its tables are built, and has a worker thread build them.
+    /// Drafts the plan for a selection, and has a worker thread build its tables. For a reload it first prepares the
+    /// health checks, which may refuse the reload.
     fn prepare(&mut self, now: Instant, selection: &Selection, is_reload: bool) {
         let services = &selection.overlay.effective.services;
         let planned = if is_reload {
@@ -121,6 +125,7 @@ impl ControlDriver {
         self.state.finish_rebuild(result.map_err(|error| format!("{:#}", anyhow::Error::from(error))));
     }
 
+    /// Applies the settings of a reload other than its plan, which is installed already.
     fn apply_configuration(&mut self, now: Instant, old: &Configuration, new: &Configuration) {
         let file = new.file();
         let keys = &new.sources.keys;
@@ -138,6 +143,7 @@ impl ControlDriver {
             self.core.end_flows_of(new.configured.kubernetes.terminated_since(&old.configured.kubernetes));
         }
         self.membership.command(Command::SharedSettings(new.shared_settings.clone()));
+        // The remaining settings can change only with the file.
         if !is_of_file {
             return;
         }
@@ -158,6 +164,7 @@ impl ControlDriver {
         self.servers.set_cookie(keys.cookies().next().unwrap_or_default());
     }
 
+    /// Puts a selection of backends in force, in the core and for this host's own connections.
     fn apply_backends(&mut self, now: Instant, selection: &Selection, overlay: &Overlay) {
         let effective = &overlay.effective;
         self.with_backends(now, |backends, context, core| backends.apply(context, selection, overlay, core));

@@ -42,6 +42,7 @@ impl ControlDriver {
         }
     }
 
+    /// Calls `read` with an [`Observer`], which borrows all parts of the member that observe anything.
     pub(in crate::daemon::control) fn observe<R>(
         &mut self,
         read: impl FnOnce(&mut Reachability, &Observer<'_>) -> R,

@@ -31,7 +31,7 @@ impl ControlDriver {
             }
             Request::ReloadRefused(error) => self.log.count_refused_reload(&error),
             Request::Leave => self.request_leave(),
-            // The client has given up, and takes the action for failed.
+            // The client has given up and assumes that the action has failed, so it must not take effect.
             Request::Act(_, reply) if reply.is_closed() => {}
             Request::Act(action, reply) => self.act(action, reply),
             Request::Eject(key, failing) => {
@@ -115,6 +115,7 @@ impl ControlDriver {
         }
     }
 
+    /// Collects the state against which an operator's action is validated.
     fn actions(&self) -> Actions<'_> {
         Actions {
             local: self.state.file().member.id,
@@ -172,6 +173,7 @@ impl ControlDriver {
         }
     }
 
+    /// Validates an operator's leave, and begins it unless it is a dry run or has begun already.
     fn order_leave(&mut self, order: &LeaveOrder) -> Result<Done, Refusal> {
         let is_leaving = self.leave.sequence.is_requested();
         let done =

@@ -9,13 +9,14 @@ use crate::daemon::control::inboxes::Finished;
 use crate::daemon::peer_rpc;
 
 impl ControlDriver {
+    /// Handles an event of the directory, the gossip pool that spans all sites.
     pub(in crate::daemon::control) fn handle_directory(&mut self, event: DirectoryEvent) {
         match event {
             DirectoryEvent::Members(remote) => {
                 self.remote = remote;
                 self.update_cluster(&Arc::clone(self.core.view()));
             }
-            // A member of this site has the same ID.
+            // A member of this site has that ID, and only the site's own gossip decides whether it is up.
             DirectoryEvent::Up(id) | DirectoryEvent::Down(id, _) if self.core.view().get(id).is_some() => {}
             DirectoryEvent::Up(id) => self.handle_member_event(Event::MemberUp(id)),
             DirectoryEvent::Down(id, reason) => self.handle_member_event(Event::MemberDown { id, reason }),

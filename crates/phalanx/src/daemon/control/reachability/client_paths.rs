@@ -35,6 +35,7 @@ pub(super) enum Obstacle {
 }
 
 impl Obstacle {
+    /// Whether the host's routes are at fault, and not the VIP's link or router.
     pub(super) const fn is_of_route(&self) -> bool {
         !matches!(self, Self::Link(_))
     }
@@ -87,7 +88,8 @@ impl ClientPaths {
         &self.lost
     }
 
-    /// Tests the host's routes. `suspected` has a VIP and a client for replies that may have had none.
+    /// Tests the host's routes to clients, and its default gateways. `suspected` has the VIP and the client of each
+    /// reply that may have had no route.
     pub(in crate::daemon::control) fn test_routes(
         &mut self,
         now: Instant,
@@ -101,7 +103,8 @@ impl ClientPaths {
             .map(|service| service.address)
             .collect();
         self.routes.forget_routes();
-        // A host that has a default route rejects this client on purpose, as fail2ban can make it do.
+        // A default route counts as a route to the client. A host that has one and still cannot reach the client
+        // rejects it on purpose, as fail2ban can make it do.
         let is_routed =
             |vip, client| [outside(client), client].iter().any(|to| has_route(&mut self.routes, vip, *to));
         self.unrouted.update(now, suspected.filter(|(vip, _)| vips.contains(vip)), has_yielded, is_routed);
@@ -140,12 +143,14 @@ impl ClientPaths {
         clients.iter().filter(|(key, client)| !reaches(key.address, *client)).map(|(key, _)| *key).collect()
     }
 
+    /// Returns why the service's replies do not reach its clients, if they do not.
     fn obstacle(&self, service: &ServiceSpec, advertisements: &Advertisements) -> Option<Obstacle> {
         let vip = service.address;
         if let Some(wrong) = self.gateways.wrong_gateway(vip) {
             return Some(Obstacle::Gateway(wrong));
         }
-        // A link that is down takes its routes along. The elections of gateways and of members' servers already consider it.
+        // A link that is down takes its routes along, so a missing route is no separate fault. The link counts only
+        // with source NAT, because the elections of gateways and of members' servers already consider it.
         if let ClientLink::Fails(why) = advertisements.client_link(vip) {
             return (service.method == Method::Snat).then(|| Obstacle::Link(why.clone()));
         }

@@ -27,6 +27,7 @@ pub(super) fn observe(observer: &Observer<'_>, netlink: &mut Netlink) -> Contact
     };
     let witnesses =
         observer.verdicts.add_backend_contact(&mut contact, || observer.next_hops.own_servers().addresses());
+    // A router that answers on a backend's LAN disproves a silence. Without a silence, the lookups are skipped.
     if contact.silences != Silences::default() {
         contact.hears_backends_lan = witnesses.iter().take(MAX_LOOKUPS).any(|backend| {
             let link = on_link(netlink, *backend).and_then(|index| netlink.link_by_index(index).ok());

@@ -109,6 +109,7 @@ impl Gateways {
             let gateway = vips.first().and_then(|vip| {
                 routes.neighbour(*vip, outside(*vip)).filter(|(_, next)| *next != outside(*vip))
             });
+            // A new gateway needs a new test, and the peers' gateways to compare it with.
             if slot.as_ref().map(|test| test.gateway) != gateway {
                 self.asked_at = None;
                 *slot = gateway.map(|gateway| Test { gateway, pinger: None, turn: 0, working: None });
@@ -121,6 +122,7 @@ impl Gateways {
 }
 
 impl Test {
+    /// Pings a VIP through this host's gateway and through those of its peers, and compares the results.
     fn handle_tick(
         &mut self,
         now: Instant,
@@ -130,6 +132,8 @@ impl Test {
     ) {
         let (index, own) = self.gateway;
         let others = of_peers.iter().filter(|other| **other != own && other.is_ipv4() == own.is_ipv4());
+        // Only a gateway on one of this host's LANs can be tested. A link-local one is assumed to be on the same link
+        // as ours.
         let on_own_lan = |other: &IpAddr| {
             Some((if is_link_local(*other) { index } else { on_link(netlink, *other)? }, *other))
         };
@@ -148,9 +152,11 @@ impl Test {
         let own = pinger.prober().streak(&self.gateway);
         let streaks: Vec<_> = others.iter().map(|other| (other.1, pinger.prober().streak(other))).collect();
         let has_passed = streaks.iter().any(|(_, streak)| streak.passes > 0);
+        // No ping returns through any gateway, so the VIP itself may be at fault. Try the next one.
         if own.passes == 0 && !has_passed {
             self.turn += 1;
         }
+        // While only a peer's gateway passes the pings, they are sent in every round, so that the result comes soon.
         let way = Way { is_urgent: own.losses > 0 && has_passed && self.working.is_none(), is_silent: false };
         let ways = others.into_iter().chain([self.gateway]).map(|gateway| (gateway, way));
         pinger.start_round(now, ways, |gateway| route(netlink, *gateway, vips[self.turn % vips.len()]));

@@ -54,6 +54,7 @@ pub(super) mod events;
 mod explain;
 mod forgetting;
 pub(super) mod inboxes;
+pub(super) mod known_members;
 pub(super) mod leave;
 pub(super) mod links;
 pub(super) mod member_servers;
@@ -63,7 +64,6 @@ pub(super) mod reachability;
 mod rebalance;
 mod reload;
 pub(super) mod report;
-pub(super) mod roster;
 pub(super) mod withdrawal;
 
 use advertising::Advertising;
@@ -71,13 +71,13 @@ use backends::Backends;
 use driver::apply::Prepared;
 use events::EventLog;
 use inboxes::{Finished, Inboxes, with_waiting};
+use known_members::KnownMembers;
 use leave::Leave;
 use links::Links;
 use member_servers::MemberServers;
 use overrides::OverrideDriver;
 use reachability::Reachability;
 use report::Monitors;
-use roster::Roster;
 
 /// The refresh intervals of the admin API's status and of the gossiped metadata.
 const STATUS_EVERY: Duration = Duration::from_millis(250);
@@ -137,7 +137,7 @@ pub(super) struct ControlDriver {
     pub(super) advertising: Advertising,
     pub(super) nat_replies: NatReplyExchange,
     pub(super) leave: Leave,
-    pub(super) roster: Roster,
+    pub(super) known_members: KnownMembers,
     pub(super) log: EventLog,
     pub(super) connection_log: ConnectionWriter,
     pub(super) monitors: Monitors,
@@ -287,7 +287,7 @@ impl ControlDriver {
             self.advertising.hooks.finish().await;
         }
         if let Ended::Left { keeps_maps, .. } = ended {
-            let name = self.roster.name_of(self.state.file().member.id);
+            let name = self.known_members.name_of(self.state.file().member.id);
             self.leave.notify_waiters(&name, has_successor, broken, keeps_maps);
         }
         ended
@@ -319,7 +319,7 @@ impl ControlDriver {
         match event {
             MembershipEvent::View(view, heard) => {
                 // Without a route to its peers, this member's view says nothing about their failures.
-                if !self.roster.lacks_route_to_peers() {
+                if !self.known_members.lacks_route_to_peers() {
                     let rows = self.core.planner().rows.current();
                     self.queries.incidents.watch_members((self.core.view(), &view), &rows, &heard);
                 }
@@ -355,8 +355,8 @@ impl ControlDriver {
     }
 
     fn handle_member_event(&mut self, event: MemberEvent) {
-        let was_lost = self.roster.handle_event(Instant::now(), &event, &self.cluster);
-        self.log.handle_member_event(event, was_lost, &self.roster);
+        let was_lost = self.known_members.handle_event(Instant::now(), &event, &self.cluster);
+        self.log.handle_member_event(event, was_lost, &self.known_members);
     }
 
     fn handle_view(&mut self, view: Arc<View>) {
@@ -384,8 +384,8 @@ impl ControlDriver {
         let counters = self.forwarder.counters();
         let unprotected = self.core.replicator().unprotected() as u64;
         self.state.inputs.own.counts = Counts { at: Some(now), flows: counters.flows, unprotected };
-        self.log.report_lost(now, &self.roster);
-        for (id, reason) in self.roster.poll_forgotten(now, &self.cluster) {
+        self.log.report_lost(now, &self.known_members);
+        for (id, reason) in self.known_members.poll_forgotten(now, &self.cluster) {
             self.handle_forgotten(id, Some(reason));
         }
         self.store_checkpoint();
@@ -429,7 +429,7 @@ impl ControlDriver {
 
     /// Forgets a member on an operator's request. Returns true if it was lost.
     fn forget(&mut self, id: MemberId) -> bool {
-        let was_lost = self.roster.is_lost(id) && self.roster.forget(id);
+        let was_lost = self.known_members.is_lost(id) && self.known_members.forget(id);
         if was_lost {
             self.handle_forgotten(id, None);
             // The status must show this before the client gets its reply.
@@ -441,7 +441,7 @@ impl ControlDriver {
     /// Reports that a lost member is no longer listed, and drops its name and its server. Without a `reason`, an
     /// operator has asked for that.
     fn handle_forgotten(&mut self, id: MemberId, reason: Option<Forgotten>) {
-        self.log.handle_forgotten(id, reason, &self.roster);
+        self.log.handle_forgotten(id, reason, &self.known_members);
         phalanx_status::names::forget(id);
         self.servers.forget(id);
         self.read_lost_members();
@@ -450,7 +450,7 @@ impl ControlDriver {
 
     /// Passes the current lost members to the next hops, the reconciler's inputs and the verdicts.
     fn read_lost_members(&mut self) {
-        let lost = self.roster.lost_addresses();
+        let lost = self.known_members.lost_addresses();
         if lost != self.state.inputs.lost {
             self.next_hops.set_lost_members(lost.clone());
             self.state.inputs.lost = lost;
@@ -464,7 +464,7 @@ impl ControlDriver {
     fn drain(&mut self, now: Instant) {
         self.links.flush(now, &mut self.core);
         while let Some(event) = self.core.poll_event() {
-            self.log.handle_core_event(&event, self.core.view(), &self.roster);
+            self.log.handle_core_event(&event, self.core.view(), &self.known_members);
             match event {
                 ControlEvent::Installed(mut destinations) => {
                     policy::placements::excuse_foreign_backends(
@@ -504,8 +504,8 @@ impl ControlDriver {
         self.log.counters.is_behind = self.monitors.check_load(now, &self.core, &self.links);
         let status = Status {
             counters: self.log.counters.clone(),
-            lost: self.roster.lost().collect(),
-            remote_sites: self.roster.remote_sites().clone(),
+            lost: self.known_members.lost().collect(),
+            remote_sites: self.known_members.remote_sites().clone(),
             cluster: Arc::clone(&self.cluster),
             overrides: Arc::clone(self.overrides.current()),
             health: Arc::clone(self.backends.health()),

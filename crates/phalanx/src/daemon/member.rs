@@ -35,7 +35,7 @@ use super::control::member_servers::MemberServers;
 use super::control::overrides::OverrideDriver;
 use super::control::reachability::Reachability;
 use super::control::report::Monitors;
-use super::control::roster::Roster;
+use super::control::known_members::KnownMembers;
 use super::control::withdrawal::Withdrawal;
 use super::control::{ControlDriver, Ended, inboxes};
 use super::core_settings;
@@ -203,7 +203,7 @@ impl Member {
         let control = ControlDriver {
             backends,
             monitors: Monitors::new(file.member.id, &problems),
-            roster: Roster::new(file.member.address),
+            known_members: KnownMembers::new(file.member.address),
             log: EventLog::new(problems.clone()),
             connection_log: crate::logging::connections::ConnectionWriter::start(
                 file.log.format,

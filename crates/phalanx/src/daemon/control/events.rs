@@ -16,7 +16,7 @@ use phalanx_status::{
 };
 use tracing::field::display;
 
-use super::roster::Roster;
+use super::known_members::KnownMembers;
 use crate::daemon::policy::lost_members::Forgotten;
 use crate::daemon::policy::name_lookup;
 use crate::daemon::state_snapshot::DriverCounters;
@@ -68,7 +68,7 @@ pub(crate) struct EventLog {
     warning_reporter: Reporter,
     lost_reporter: Reporter,
     plan_reporter: Reporter,
-    /// The members that were lost while this member [had no route to its peers](Roster::lacks_route_to_peers), or just after.
+    /// The members that were lost while this member [had no route to its peers](KnownMembers::lacks_route_to_peers), or just after.
     lost_without_route: HashSet<MemberId>,
     lacked_route_at: Option<Instant>,
     /// When each peer's refusal of records was last logged.
@@ -92,9 +92,9 @@ impl EventLog {
         self.add_to_history(EventKind::Other, ChangeLevel::Error, &format!("reload refused: {error}"));
     }
 
-    /// Reports a membership event, which `roster` has already handled. `was_lost` is true if the event's member was
+    /// Reports a membership event, which `known_members` has already handled. `was_lost` is true if the event's member was
     /// listed as lost until now.
-    pub(super) fn handle_member_event(&mut self, event: MemberEvent, was_lost: bool, roster: &Roster) {
+    pub(super) fn handle_member_event(&mut self, event: MemberEvent, was_lost: bool, known_members: &KnownMembers) {
         match event {
             // Most of these clear before an operator could react. `Monitors::check_view` reports those that persist.
             MemberEvent::Warning(
@@ -109,9 +109,9 @@ impl EventLog {
                     condition!(about(&warning), Severity::Warning, summary, warning.describe(named), member);
                 self.warning_reporter.report_once(Instant::now(), condition.with_changing_figures());
             }
-            MemberEvent::MemberUp(id) => self.handle_member_up(id, was_lost, roster),
-            MemberEvent::MemberDown { id, reason } => self.handle_member_down(id, reason, roster),
-            MemberEvent::Liveness { id, liveness } => self.report_liveness(id, liveness, roster),
+            MemberEvent::MemberUp(id) => self.handle_member_up(id, was_lost, known_members),
+            MemberEvent::MemberDown { id, reason } => self.handle_member_down(id, reason, known_members),
+            MemberEvent::Liveness { id, liveness } => self.report_liveness(id, liveness, known_members),
             MemberEvent::StateChanged(state) => self.report_own_state(state),
             // This member sent no probes while it was paused.
             MemberEvent::ProbesUnanswered
@@ -135,15 +135,15 @@ impl EventLog {
 
     /// Adds a change of the view to the history, unless this host has no route to its peers. Its view then keeps
     /// changing, and says nothing about them.
-    fn add_view_change(&self, roster: &Roster, subject: Subject, level: ChangeLevel, text: &str) {
-        if !roster.lacks_route_to_peers() {
+    fn add_view_change(&self, known_members: &KnownMembers, subject: Subject, level: ChangeLevel, text: &str) {
+        if !known_members.lacks_route_to_peers() {
             self.problems.history().add(EventKind::Member, level, subject, text);
         }
     }
 
     /// Adds an event about another member to the history.
-    fn add_about(&self, roster: &Roster, id: MemberId, level: ChangeLevel, text: &str) {
-        self.add_view_change(roster, Subject::member(id.0), level, text);
+    fn add_about(&self, known_members: &KnownMembers, id: MemberId, level: ChangeLevel, text: &str) {
+        self.add_view_change(known_members, Subject::member(id.0), level, text);
     }
 
     /// Returns a member's name as a log field, which is omitted while the name is unknown.
@@ -151,36 +151,36 @@ impl EventLog {
         names::all().get(id.0).map(str::to_owned)
     }
 
-    fn handle_member_up(&mut self, id: MemberId, rejoined: bool, roster: &Roster) {
-        let name = roster.name_of(id);
-        self.report_lost(Instant::now(), roster);
-        self.add_about(roster, id, Info, &format!("{name} is up{}", if rejoined { " again" } else { "" }));
-        tracing::info!(member = %id, name = Self::name_field(id), address = roster.address_of(id).map(display), rejoined, "member up");
+    fn handle_member_up(&mut self, id: MemberId, rejoined: bool, known_members: &KnownMembers) {
+        let name = known_members.name_of(id);
+        self.report_lost(Instant::now(), known_members);
+        self.add_about(known_members, id, Info, &format!("{name} is up{}", if rejoined { " again" } else { "" }));
+        tracing::info!(member = %id, name = Self::name_field(id), address = known_members.address_of(id).map(display), rejoined, "member up");
     }
 
-    fn handle_member_down(&mut self, id: MemberId, reason: DownReason, roster: &Roster) {
-        let (name, address) = (roster.name_of(id), roster.address_of(id).map(display));
+    fn handle_member_down(&mut self, id: MemberId, reason: DownReason, known_members: &KnownMembers) {
+        let (name, address) = (known_members.name_of(id), known_members.address_of(id).map(display));
         match reason {
             DownReason::Left => {
-                self.report_lost(Instant::now(), roster);
+                self.report_lost(Instant::now(), known_members);
                 tracing::info!(member = %id, name = Self::name_field(id), address, ?reason, "member left");
-                self.add_about(roster, id, Info, &format!("{name} left the cluster gracefully"));
+                self.add_about(known_members, id, Info, &format!("{name} left the cluster gracefully"));
             }
             DownReason::Restarted => {
                 tracing::warn!(member = %id, name = Self::name_field(id), address, ?reason, "member restarted");
-                let is_remote = roster.remote_sites().contains_key(&id);
+                let is_remote = known_members.remote_sites().contains_key(&id);
                 let effect = if is_remote { "" } else { "; its connections failed over to its backups" };
-                self.add_about(roster, id, Warn, &format!("{name} restarted{effect}"));
+                self.add_about(known_members, id, Warn, &format!("{name} restarted{effect}"));
             }
             DownReason::Confirmed => {
                 // A suspicion from the time without routes may still be confirmed after they have returned.
                 let is_returning = self.lacked_route_at.is_some_and(|at| at.elapsed() < RETURN_TIME);
-                if is_returning || roster.lacks_route_to_peers() {
+                if is_returning || known_members.lacks_route_to_peers() {
                     self.lost_without_route.insert(id);
                 } else {
                     self.lost_without_route.remove(&id);
                 }
-                self.report_lost(Instant::now(), roster);
+                self.report_lost(Instant::now(), known_members);
             }
         }
     }
@@ -188,8 +188,8 @@ impl EventLog {
     /// Reports each lost member as a problem, or this host's lack of routes if that explains the loss.
     ///
     /// Call it once per second, because the routes to the peers may change.
-    pub(super) fn report_lost(&mut self, now: Instant, roster: &Roster) {
-        let lacks_route = roster.lacks_route_to_peers();
+    pub(super) fn report_lost(&mut self, now: Instant, known_members: &KnownMembers) {
+        let lacks_route = known_members.lacks_route_to_peers();
         if lacks_route {
             self.lacked_route_at = Some(now);
         }
@@ -198,9 +198,9 @@ impl EventLog {
             condition!(Code::MemberIsolated, Severity::Warning, "no route to any member", detail).raise_after(Duration::from_secs(1))
         });
         let down = |id: MemberId| {
-            let name = roster.name_of(id);
+            let name = known_members.name_of(id);
             // Another site cannot tell a failure from a cut. All sites use one sentence, so that it is listed once.
-            let detail = match roster.site_of(id).filter(|_| !roster.remote_sites().is_empty()) {
+            let detail = match known_members.site_of(id).filter(|_| !known_members.remote_sites().is_empty()) {
                 Some(site) => format!(
                     "{name} at site {site} is down or unreachable; check its host, its daemon and the WAN"
                 ),
@@ -209,7 +209,7 @@ impl EventLog {
                 ),
             };
             let about = (Code::MemberDown, Subject::member(id.0));
-            let down = condition!(about, Severity::Warning, "member down", detail, member = %id, name = Self::name_field(id), address = roster.address_of(id).map(display), reason = %"Confirmed");
+            let down = condition!(about, Severity::Warning, "member down", detail, member = %id, name = Self::name_field(id), address = known_members.address_of(id).map(display), reason = %"Confirmed");
             // The member may only seem lost because this host lacked a route. It is reported once it has had time to
             // return.
             if self.lost_without_route.contains(&id) {
@@ -218,17 +218,17 @@ impl EventLog {
                 Some(down)
             }
         };
-        self.lost_reporter.report(now, roster.lost().filter_map(|(id, ..)| down(id)).chain(isolation));
+        self.lost_reporter.report(now, known_members.lost().filter_map(|(id, ..)| down(id)).chain(isolation));
     }
 
     /// Reports that a member is suspected, responds again, or is down.
-    fn report_liveness(&self, id: MemberId, liveness: Liveness, roster: &Roster) {
-        let (name, address) = (roster.name_of(id), roster.address_of(id).map(display));
+    fn report_liveness(&self, id: MemberId, liveness: Liveness, known_members: &KnownMembers) {
+        let (name, address) = (known_members.name_of(id), known_members.address_of(id).map(display));
         match liveness {
             Liveness::Suspect => {
                 tracing::warn!(member = %id, name = Self::name_field(id), address, ?liveness, "member not responding; failing over to its backups");
                 self.add_about(
-                    roster,
+                    known_members,
                     id,
                     Warn,
                     &format!("{name} is not responding; its backups are serving its connections"),
@@ -236,7 +236,7 @@ impl EventLog {
             }
             Liveness::Alive => {
                 tracing::info!(member = %id, name = Self::name_field(id), address, ?liveness, "member responding again");
-                self.add_about(roster, id, Info, &format!("{name} is responding again"));
+                self.add_about(known_members, id, Info, &format!("{name} is responding again"));
             }
             // `handle_member_down` adds the history entry.
             Liveness::Down => {
@@ -264,7 +264,7 @@ impl EventLog {
     }
 
     /// Reports that a lost member is no longer listed. Without a `reason`, an operator has asked for that.
-    pub(super) fn handle_forgotten(&mut self, id: MemberId, reason: Option<Forgotten>, roster: &Roster) {
+    pub(super) fn handle_forgotten(&mut self, id: MemberId, reason: Option<Forgotten>, known_members: &KnownMembers) {
         let why = match reason {
             None => {
                 tracing::info!(member = %id, "member forgotten; no longer listed");
@@ -276,20 +276,20 @@ impl EventLog {
             }
             Some(Forgotten::ReplacedBy(successor)) => {
                 tracing::info!(member = %id, %successor, "member replaced; no longer listed");
-                format!("{} has replaced it", roster.name_of(successor))
+                format!("{} has replaced it", known_members.name_of(successor))
             }
         };
         self.add_about(
-            roster,
+            known_members,
             id,
             Info,
-            &format!("{} is no longer listed, because {why}", roster.name_of(id)),
+            &format!("{} is no longer listed, because {why}", known_members.name_of(id)),
         );
-        self.report_lost(Instant::now(), roster);
+        self.report_lost(Instant::now(), known_members);
     }
 
     /// Logs and counts an event of the control core, and reports the problems that it shows.
-    pub(super) fn handle_core_event(&mut self, event: &ControlEvent, view: &View, roster: &Roster) {
+    pub(super) fn handle_core_event(&mut self, event: &ControlEvent, view: &View, known_members: &KnownMembers) {
         match event {
             ControlEvent::Installed(_) => self.plan_reporter.report(Instant::now(), []),
             ControlEvent::NotInstalled(error) => {
@@ -320,7 +320,7 @@ impl EventLog {
                     digest,
                     "cluster view changed"
                 );
-                self.add_view_change(roster, Subject::default(), Info, &message);
+                self.add_view_change(known_members, Subject::default(), Info, &message);
             }
             ControlEvent::Slots(_)
             | ControlEvent::Preallocated
@@ -331,7 +331,7 @@ impl EventLog {
                 tracing::info!(records, "copying flow records to their new owners and backups");
                 let records = counted(*records, "flow record", "flow records");
                 self.add_view_change(
-                    roster,
+                    known_members,
                     Subject::default(),
                     Info,
                     &format!("transferring {records} to new owners and backups"),

@@ -7,7 +7,7 @@ use phalanx_config::MemberConfig;
 use phalanx_flow::MemberId;
 use phalanx_membership::ClusterView;
 
-use super::roster::Roster;
+use super::known_members::KnownMembers;
 use crate::daemon::operator_request::Reply;
 use crate::daemon::peer_rpc;
 use crate::daemon::peers::Peers;
@@ -28,15 +28,15 @@ impl Forgetting {
         id: MemberId,
         local: &MemberConfig,
         view: &Arc<ClusterView>,
-        roster: &Roster,
+        known_members: &KnownMembers,
     ) -> Result<Self, Refusal> {
-        let name = roster.name_of(id);
+        let name = known_members.name_of(id);
         if view.get(id).is_some() {
             return Err(Refusal::Conflict(format!(
                 "{name} is in the cluster, so nothing was changed; to remove it, run `phalanx leave` there"
             )));
         }
-        let address = roster.address_of(id).filter(|_| roster.is_lost(id));
+        let address = known_members.address_of(id).filter(|_| known_members.is_lost(id));
         let mut seeds = local.seeds.iter().chain(&local.remote_seeds);
         let is_seed = seeds.any(|seed| seed.member_id() == id || Some(seed.address.ip()) == address);
         Ok(Self { id, name, is_seed, local: local.id, view: Arc::clone(view) })

@@ -15,7 +15,7 @@ use phalanx_services::{Configured, OverrideStore, format_value};
 use phalanx_status::{EventKind, History, Subject as EventSubject, named};
 use tracing::field::{DisplayValue, display};
 
-use super::roster::Roster;
+use super::known_members::KnownMembers;
 use crate::daemon::peer_rpc::OverridesReply;
 use crate::daemon::policy::name_lookup;
 
@@ -277,11 +277,11 @@ impl OverrideDriver {
 pub(super) struct Confirmation(BTreeMap<MemberId, (String, String)>);
 
 impl Confirmation {
-    pub(super) fn new(view: &ClusterView, local: MemberId, roster: &Roster) -> Self {
+    pub(super) fn new(view: &ClusterView, local: MemberId, known_members: &KnownMembers) -> Self {
         let others = view.members.iter().filter(|member| member.id != local);
         Self(
             others
-                .map(|member| (member.id, (roster.name_of(member.id), member.metadata.version.clone())))
+                .map(|member| (member.id, (known_members.name_of(member.id), member.metadata.version.clone())))
                 .collect(),
         )
     }

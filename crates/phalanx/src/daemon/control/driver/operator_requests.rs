@@ -86,7 +86,7 @@ impl ControlDriver {
             },
             Action::Forget(order) => {
                 let id = MemberId(order.member);
-                return match Forgetting::of(id, &self.state.file().member, &self.cluster, &self.roster) {
+                return match Forgetting::of(id, &self.state.file().member, &self.cluster, &self.known_members) {
                     Ok(forgetting) => {
                         forgetting.tell_peers(self.forget(id), self.links.peers().clone(), reply)
                     }
@@ -145,7 +145,7 @@ impl ControlDriver {
         done.changed = Some(requests.iter().any(|request| overrides.is_changed_by(now, request)));
         done.warnings.extend(self.overrides.warn_of_shortened(now, &requests));
         self.overrides.exchange.set(now, wall_ms(), local, requests);
-        let confirmation = Confirmation::new(&self.cluster, local, &self.roster);
+        let confirmation = Confirmation::new(&self.cluster, local, &self.known_members);
         let request = peer_rpc::Overrides::from(self.overrides.current().to_wire(now));
         let replies = self.links.peers().ask_all(confirmation.members(), request, peer_rpc::Limits::DEFAULT);
         let stored = self.overrides_in_force(now);

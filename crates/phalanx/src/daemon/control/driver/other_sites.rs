@@ -30,7 +30,7 @@ impl ControlDriver {
     pub(in crate::daemon::control) fn update_cluster(&mut self, site: &Arc<View>) {
         self.cluster = Arc::new(ClusterView::new(site, &self.remote));
         self.links.set_view(&self.cluster, self.state.file().member.id);
-        self.roster.set_view(&self.cluster);
+        self.known_members.set_view(&self.cluster);
         self.update_peers(Arc::clone(site));
         self.catalog.set_view(Arc::clone(&self.cluster));
         self.advertising.set_remote(&self.cluster);

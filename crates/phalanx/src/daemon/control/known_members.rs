@@ -13,7 +13,7 @@ use crate::daemon::policy::lost_members::{Forgotten, LostMembers};
 use crate::daemon::policy::name_lookup;
 
 /// The addresses and sites of the members, and which of them are lost.
-pub(crate) struct Roster {
+pub(crate) struct KnownMembers {
     own_address: IpAddr,
     lost: LostMembers,
     /// The addresses of the members in the view that share this member's row table.
@@ -24,7 +24,7 @@ pub(crate) struct Roster {
     remote_sites: BTreeMap<MemberId, String>,
 }
 
-impl Roster {
+impl KnownMembers {
     pub(crate) fn new(own_address: IpAddr) -> Self {
         Self {
             own_address,

@@ -4,7 +4,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Instant;
 
-use phalanx_fitness::prober::{Pace, Prober, Round, Way};
+use phalanx_fitness::prober::{Pace, Prober, Round, PingPath};
 use phalanx_netlink::{EthernetSocket, Family, Mac};
 
 use crate::Ping;
@@ -86,10 +86,10 @@ impl<K: Copy + Ord> Pinger<K> {
     pub fn start_round(
         &mut self,
         now: Instant,
-        ways: impl IntoIterator<Item = (K, Way)>,
+        paths: impl IntoIterator<Item = (K, PingPath)>,
         mut route: impl FnMut(&K) -> Option<PingRoute>,
     ) -> Round<K> {
-        let round = self.prober.start_round(now, ways);
+        let round = self.prober.start_round(now, paths);
         self.sent.clear();
         for key in &round.to_ping {
             let Some(PingRoute { index, own, router, vip }) = route(key) else { continue };

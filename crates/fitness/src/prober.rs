@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use crate::routers::VipPings;
 
-/// The most pings in a round, because routers handle such packets slowly. The other ways wait for their turn.
+/// The most pings in a round, because routers handle such packets slowly. The other paths wait for their turn.
 const MAX_PER_ROUND: usize = 8;
-/// After this many lost pings in a row, a way no longer counts as passing.
+/// After this many lost pings in a row, a path no longer counts as passing.
 const LOSSES_TO_DOUBT: u8 = 2;
 /// After this many, it counts as lost.
 const LOSSES_TO_REPORT: u8 = 6;
@@ -20,7 +20,7 @@ const LOSSES_TO_REPORT: u8 = 6;
 pub struct Pace {
     /// The time that a ping has for its reply.
     round: Duration,
-    /// The interval between the pings of a way, unless it is urgent or its result is undecided.
+    /// The interval between the pings of a path, unless it is urgent or its result is undecided.
     interval: Duration,
 }
 
@@ -32,16 +32,16 @@ impl Pace {
         Self { round: Duration::from_millis(200), interval: Duration::from_secs(1) };
 }
 
-/// What the caller knows of a way through a router.
+/// What the caller knows of a path through a router.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Way {
+pub struct PingPath {
     /// It gets a ping in every round.
     pub is_urgent: bool,
     /// The router does not answer this member's pings for itself.
     pub is_silent: bool,
 }
 
-/// The latest results of a way that were all the same. One of the two counts is 0.
+/// The latest results of a path that were all the same. One of the two counts is 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Streak {
     /// The number of answered pings.
@@ -60,7 +60,7 @@ impl Streak {
     }
 }
 
-/// The pings of the ways that `K` names.
+/// The pings of the paths that `K` names.
 #[derive(Debug)]
 pub struct Prober<K> {
     pace: Pace,
@@ -74,33 +74,33 @@ struct Test {
     due: Option<Instant>,
     result: VipPings,
     streak: Streak,
-    way: Way,
+    path: PingPath,
     awaits_reply: bool,
 }
 
 /// What to do in a round.
 #[derive(Debug)]
 pub struct Round<K> {
-    /// The ways to ping.
+    /// The paths to ping.
     pub to_ping: Vec<K>,
-    /// The ways that have stopped passing.
+    /// The paths that have stopped passing.
     pub stopped: Vec<K>,
     /// A [result](Prober::result) has changed.
     pub has_news: bool,
 }
 
 impl<K: Copy + Ord> Prober<K> {
-    /// Creates a prober without ways.
+    /// Creates a prober without paths.
     pub const fn new(pace: Pace) -> Self {
         Self { pace, tests: BTreeMap::new(), round_at: None }
     }
 
-    /// The result of a way, or `None` if it is not tested.
+    /// The result of a path, or `None` if it is not tested.
     pub fn result(&self, key: &K) -> Option<VipPings> {
         self.tests.get(key).map(|test| test.result)
     }
 
-    /// Like [`Self::result`], but the way counts as lost after fewer losses: as soon as it would no longer count as
+    /// Like [`Self::result`], but the path counts as lost after fewer losses: as soon as it would no longer count as
     /// passing.
     pub fn urgent_result(&self, key: &K) -> Option<VipPings> {
         self.tests
@@ -108,7 +108,7 @@ impl<K: Copy + Ord> Prober<K> {
             .map(|test| if test.streak.losses >= LOSSES_TO_DOUBT { VipPings::Lost } else { test.result })
     }
 
-    /// The latest results of a way.
+    /// The latest results of a path.
     pub fn streak(&self, key: &K) -> Streak {
         self.tests.get(key).map(|test| test.streak).unwrap_or_default()
     }
@@ -118,7 +118,7 @@ impl<K: Copy + Ord> Prober<K> {
         self.round_at.is_none_or(|at| at <= now)
     }
 
-    /// Handles the reply to a way's ping of this round. Returns true if its result has changed.
+    /// Handles the reply to a path's ping of this round. Returns true if its result has changed.
     pub fn handle_reply(&mut self, key: &K) -> bool {
         let Some(test) = self.tests.get_mut(key).filter(|test| test.awaits_reply) else { return false };
         test.awaits_reply = false;
@@ -133,17 +133,17 @@ impl<K: Copy + Ord> Prober<K> {
         }
     }
 
-    /// Judges the last round, and starts the next for these ways.
-    pub fn start_round(&mut self, now: Instant, ways: impl IntoIterator<Item = (K, Way)>) -> Round<K> {
+    /// Judges the last round, and starts the next for these paths.
+    pub fn start_round(&mut self, now: Instant, paths: impl IntoIterator<Item = (K, PingPath)>) -> Round<K> {
         self.round_at = Some(now + self.pace.round);
         let mut round = Round { to_ping: Vec::new(), stopped: Vec::new(), has_news: false };
-        // Rebuilding the map drops the tests of the ways that the caller no longer lists.
+        // Rebuilding the map drops the tests of the paths that the caller no longer lists.
         let mut before = std::mem::take(&mut self.tests);
-        for (key, way) in ways {
+        for (key, path) in paths {
             let mut test = before.remove(&key).unwrap_or_default();
             let result = test.result;
-            test.judge(now, way);
-            round.has_news |= test.result != result || way.is_urgent && test.streak.losses == LOSSES_TO_DOUBT;
+            test.judge(now, path);
+            round.has_news |= test.result != result || path.is_urgent && test.streak.losses == LOSSES_TO_DOUBT;
             if result == VipPings::Passing && test.result != result {
                 round.stopped.push(key);
             }
@@ -151,11 +151,11 @@ impl<K: Copy + Ord> Prober<K> {
         }
         round.has_news |= before.values().any(|test| test.result != VipPings::Undecided);
         let mut due: Vec<_> =
-            self.tests.iter_mut().filter(|(_, test)| test.way.is_urgent || test.due <= Some(now)).collect();
-        // A round has few pings. Urgent ways come first, then untested ones, then those that are about to reach their
+            self.tests.iter_mut().filter(|(_, test)| test.path.is_urgent || test.due <= Some(now)).collect();
+        // A round has few pings. Urgent paths come first, then untested ones, then those that are about to reach their
         // result.
         due.sort_by_key(|(_, test)| {
-            (!test.way.is_urgent, test.due.is_some(), !test.is_undecided(), test.due)
+            (!test.path.is_urgent, test.due.is_some(), !test.is_undecided(), test.due)
         });
         for (key, test) in due.into_iter().take(MAX_PER_ROUND) {
             test.due = Some(now + self.pace.interval);
@@ -168,7 +168,7 @@ impl<K: Copy + Ord> Prober<K> {
 
 impl Test {
     /// Ends a round for this test: a ping that still awaits its reply counts as lost.
-    fn judge(&mut self, now: Instant, way: Way) {
+    fn judge(&mut self, now: Instant, path: PingPath) {
         if std::mem::take(&mut self.awaits_reply) {
             self.streak = self.streak.after(false);
             match self.streak.losses {
@@ -182,13 +182,13 @@ impl Test {
         }
         // The router answers again. While none of its IP packets arrived, the losses said nothing about its entry for
         // the VIP, so the test starts over.
-        if self.way.is_silent && !way.is_silent && self.streak.losses > 0 {
+        if self.path.is_silent && !path.is_silent && self.streak.losses > 0 {
             *self = Self { due: Some(now), ..Self::default() };
         }
-        self.way = way;
+        self.path = path;
     }
 
-    /// Whether the latest pings were lost, but too few of them to count the way as lost.
+    /// Whether the latest pings were lost, but too few of them to count the path as lost.
     fn is_undecided(&self) -> bool {
         (1..LOSSES_TO_REPORT).contains(&self.streak.losses)
     }
@@ -200,21 +200,21 @@ mod tests {
 
     struct Lan {
         prober: Prober<u16>,
-        ways: Vec<(u16, Way)>,
+        paths: Vec<(u16, PingPath)>,
         now: Instant,
         stops: usize,
     }
 
     impl Lan {
         fn new(vips: u16) -> Self {
-            let ways = (0..vips).map(|vip| (vip, Way::default())).collect();
-            Self { prober: Prober::new(Pace::OF_VIPS), ways, now: crate::test_epoch(), stops: 0 }
+            let paths = (0..vips).map(|vip| (vip, PingPath::default())).collect();
+            Self { prober: Prober::new(Pace::OF_VIPS), paths, now: crate::test_epoch(), stops: 0 }
         }
 
         /// Runs rounds in which the selected VIPs answer, and returns the number of VIPs whose pings are lost.
         fn run(&mut self, rounds: u32, answers: impl Fn(u16) -> bool) -> usize {
             for _ in 0..rounds {
-                let round = self.prober.start_round(self.now, self.ways.clone());
+                let round = self.prober.start_round(self.now, self.paths.clone());
                 assert!(round.to_ping.len() <= MAX_PER_ROUND);
                 self.stops += round.stopped.len();
                 for vip in round.to_ping.into_iter().filter(|vip| answers(*vip)) {
@@ -244,11 +244,11 @@ mod tests {
     #[test]
     fn losses_are_discarded_when_the_router_answers_again_or_the_vip_moves() {
         let mut lan = Lan::new(1);
-        lan.ways[0].1.is_silent = true;
+        lan.paths[0].1.is_silent = true;
         assert_eq!(lan.run(10, |_| false), 1);
-        lan.ways[0].1.is_silent = false;
+        lan.paths[0].1.is_silent = false;
         assert_eq!([1, 10].map(|rounds| lan.run(rounds, |_| false)), [0, 1]);
-        lan.ways.clear();
+        lan.paths.clear();
         assert_eq!(lan.run(1, |_| false), 0);
     }
 
@@ -258,7 +258,7 @@ mod tests {
         lan.run(14, |_| true);
         assert_eq!(lan.run(20, |vip| vip != 99), 1);
         assert_eq!(lan.run(120, |_| false), 100);
-        lan.ways[50].1.is_urgent = true;
+        lan.paths[50].1.is_urgent = true;
         lan.run(10, |_| true);
         assert_eq!(lan.prober.streak(&50).passes, 10);
     }

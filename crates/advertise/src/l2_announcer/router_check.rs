@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;
 
-use phalanx_fitness::prober::{Pace, Way};
+use phalanx_fitness::prober::{Pace, PingPath};
 use phalanx_fitness::routers::{RouterState, VipPings};
 
 use super::protocol::Speaker;
@@ -82,12 +82,12 @@ impl RouterCheck {
         &self,
         speaker: &Speaker,
         advertisements: &Advertisements,
-    ) -> BTreeMap<Probe, (Way, PingRoute)> {
+    ) -> BTreeMap<Probe, (PingPath, PingRoute)> {
         let held: Vec<IpAddr> =
             speaker.held().filter(|(_, segment)| !segment.is_gateway).map(|(vip, _)| vip).collect();
         let mut probes = BTreeMap::new();
         for (router, pings, route) in held.iter().flat_map(|vip| self.routers.ways(*vip)) {
-            let way = Way { is_urgent: false, is_silent: pings == RouterState::Silent };
+            let way = PingPath { is_urgent: false, is_silent: pings == RouterState::Silent };
             probes.insert(Probe::Entry { vip: route.vip, router }, (way, route));
         }
         if self.states.iter().any(|[_, pings]| *pings != RouterState::Answering) {
@@ -96,7 +96,7 @@ impl RouterCheck {
             let vips = vips.filter(|vip| advertisements.has_answered_pings(*vip));
             for (router, pings, route) in vips.flat_map(|vip| self.routers.ways(vip)) {
                 if pings != RouterState::Answering {
-                    let way = Way { is_urgent: true, is_silent: false };
+                    let way = PingPath { is_urgent: true, is_silent: false };
                     probes.entry(Probe::Forwarding { router }).or_insert((way, route));
                 }
             }

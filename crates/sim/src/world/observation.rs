@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
-use phalanx_fitness::prober::{Pace, Prober, Way};
+use phalanx_fitness::prober::{Pace, Prober, PingPath};
 use phalanx_fitness::router_watch::RouterWatch;
 use phalanx_fitness::routers::{RouterPath, RouterState, RouterTest, SitePings, working_gateway};
 use phalanx_fitness::{Contact, Silences};
@@ -63,7 +63,7 @@ impl Observer {
 
     fn ping_vip(&mut self, clock: Instant, is_needed: bool, passes: bool) {
         if self.forwarding.is_due(clock) {
-            let way = is_needed.then_some(((), Way { is_urgent: true, is_silent: false }));
+            let way = is_needed.then_some(((), PingPath { is_urgent: true, is_silent: false }));
             self.forwarding.start_round(clock, way);
             if passes {
                 self.forwarding.handle_reply(&());
@@ -72,7 +72,7 @@ impl Observer {
     }
 
     fn compare_gateways(&mut self, clock: Instant, has_other_gateway: bool) {
-        let way = Way { is_urgent: true, is_silent: false };
+        let way = PingPath { is_urgent: true, is_silent: false };
         self.gateways
             .start_round(clock, [(true, way), (false, way)].into_iter().filter(|_| has_other_gateway));
         self.gateways.handle_reply(&false);

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use phalanx_advertise::{PingRoute, Pinger};
 use phalanx_config::source_address::outside;
 use phalanx_control::peer_replies::live_peers;
-use phalanx_fitness::prober::{Pace, Way};
+use phalanx_fitness::prober::{Pace, PingPath};
 use phalanx_fitness::routers::working_gateway;
 use phalanx_flow::MemberId;
 use phalanx_membership::View;
@@ -157,9 +157,9 @@ impl Test {
             self.turn += 1;
         }
         // While only a peer's gateway passes the pings, they are sent in every round, so that the result comes soon.
-        let way = Way { is_urgent: own.losses > 0 && has_passed && self.working.is_none(), is_silent: false };
-        let ways = others.into_iter().chain([self.gateway]).map(|gateway| (gateway, way));
-        pinger.start_round(now, ways, |gateway| route(netlink, *gateway, vips[self.turn % vips.len()]));
+        let path = PingPath { is_urgent: own.losses > 0 && has_passed && self.working.is_none(), is_silent: false };
+        let paths = others.into_iter().chain([self.gateway]).map(|gateway| (gateway, path));
+        pinger.start_round(now, paths, |gateway| route(netlink, *gateway, vips[self.turn % vips.len()]));
         self.working = working_gateway(pinger.prober().streak(&self.gateway), &streaks, self.working);
     }
 }

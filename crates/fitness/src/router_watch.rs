@@ -73,14 +73,14 @@ impl RouterWatch {
     }
 
     /// Restarts the count of silence, because this member may have missed replies.
-    pub const fn excuse(&mut self, now: Instant) {
+    pub const fn restart_silence(&mut self, now: Instant) {
         self.heard = now;
     }
 
     /// Advances the state, and returns a request if one is due. Call it several times per second.
     pub fn poll_request(&mut self, now: Instant) -> Option<Request> {
         if now > self.polled + MAX_POLL_GAP {
-            self.excuse(now);
+            self.restart_silence(now);
         }
         self.polled = now;
         if now >= self.heard + SILENCE {

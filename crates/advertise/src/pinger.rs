@@ -77,7 +77,7 @@ impl<K: Copy + Ord> Pinger<K> {
             }
         }
         if received.is_flood {
-            self.prober.excuse();
+            self.prober.ignore_unanswered();
         }
         received
     }

@@ -127,7 +127,7 @@ impl<K: Copy + Ord> Prober<K> {
     }
 
     /// Disregards the pings of this round that have no reply yet.
-    pub fn excuse(&mut self) {
+    pub fn ignore_unanswered(&mut self) {
         for test in self.tests.values_mut() {
             test.awaits_reply = false;
         }

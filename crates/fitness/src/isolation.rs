@@ -74,14 +74,14 @@ pub enum Isolation {
 
 /// An unbroken period in which something outside the cluster is silent.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Alarm {
+pub(crate) struct SilentPeriod {
     silences: Silences,
     since: Instant,
     is_disproved: bool,
 }
 
 /// Begins, continues or ends the period of silence. `last` is the previous result.
-pub(crate) fn alarm(now: Instant, contact: &Contact, last: Option<Alarm>) -> Option<Alarm> {
+pub(crate) fn track_silence(now: Instant, contact: &Contact, last: Option<SilentPeriod>) -> Option<SilentPeriod> {
     let silences = contact.silences;
     if silences == Silences::default() {
         return None;
@@ -94,18 +94,18 @@ pub(crate) fn alarm(now: Instant, contact: &Contact, last: Option<Alarm>) -> Opt
     // A member that was really cut off would have missed its peers by now.
     let has_kept_peers = !contact.misses_members && now >= since + PEERS_MISSED_WITHIN;
     let is_disproved = continued.is_some_and(|last| last.is_disproved) || has_sign_of_life || has_kept_peers;
-    Some(Alarm { silences, since, is_disproved })
+    Some(SilentPeriod { silences, since, is_disproved })
 }
 
 /// Decides whether the member is cut off: it misses peers, and a silence has lasted without being disproved.
-pub(crate) fn isolation(now: Instant, contact: &Contact, alarm: Option<Alarm>) -> Isolation {
-    match alarm.filter(|alarm| !alarm.is_disproved) {
+pub(crate) fn isolation(now: Instant, contact: &Contact, silent_period: Option<SilentPeriod>) -> Isolation {
+    match silent_period.filter(|silent_period| !silent_period.is_disproved) {
         _ if !contact.misses_members => Isolation::Connected,
         // A member that has ceded its source addresses receives no replies to its clients' connections, even if its
         // checks pass.
         _ if contact.has_ceded => Isolation::CutOff,
         None => Isolation::Survivor,
-        Some(alarm) if now < alarm.since + UNSURE_FOR => Isolation::Unsure,
+        Some(silent_period) if now < silent_period.since + UNSURE_FOR => Isolation::Unsure,
         Some(_) => Isolation::CutOff,
     }
 }
@@ -132,7 +132,7 @@ mod tests {
                 last_client_packet: has('P').then_some(now).or(contact.last_client_packet),
                 hears_backends_lan: has('L'),
             };
-            last = alarm(now, &contact, last);
+            last = track_silence(now, &contact, last);
         }
         isolation(now, &contact, last)
     }

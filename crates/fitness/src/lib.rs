@@ -57,7 +57,7 @@ pub struct Verdict {
     /// See [`comparison::first_passes`].
     first_passes: BTreeMap<ServiceKey, Instant>,
     awaited_checks: Vec<ServiceKey>,
-    alarm: Option<isolation::Alarm>,
+    silent_period: Option<isolation::SilentPeriod>,
 }
 
 impl Verdict {
@@ -77,7 +77,7 @@ impl Verdict {
 ///
 /// Call it several times per second, and when `peers` has the replies to a query.
 pub fn judge(now: Instant, own: &Evidence<'_>, peers: &Reports, last: &Verdict) -> Verdict {
-    let alarm = isolation::alarm(now, &own.contact, last.alarm);
+    let silent_period = isolation::track_silence(now, &own.contact, last.silent_period);
     let first_passes = comparison::first_passes(now, own.outage, peers, &last.first_passes);
     // Some member's check always finds a recovered backend first. So a peer's pass is ignored until this member has
     // failed a check that began later.
@@ -94,11 +94,11 @@ pub fn judge(now: Instant, own: &Evidence<'_>, peers: &Reports, last: &Verdict) 
             .filter(|key| !last.first_passes.contains_key(key))
             .copied()
             .collect(),
-        isolation: isolation::isolation(now, &own.contact, alarm),
+        isolation: isolation::isolation(now, &own.contact, silent_period),
         flows: comparison::flows(now, own, peers, last.flows),
         routes: comparison::routes(now, own, peers, &last.routes),
         first_passes,
-        alarm,
+        silent_period,
     }
 }
 

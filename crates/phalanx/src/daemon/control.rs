@@ -196,7 +196,7 @@ impl ControlDriver {
             }
             // Send pending messages first, because the steps below may visit every service or flow.
             let now = Instant::now();
-            self.drain(now);
+            self.flush_core_outputs(now);
             if status_at <= now {
                 status_at = now + STATUS_EVERY;
                 self.log.counters.inboxes = inboxes.lengths();
@@ -216,7 +216,7 @@ impl ControlDriver {
             self.core.handle_timeout(now);
             self.connection_log.write(self.core.take_ended_connections());
             ran_at = now;
-            self.drain(now);
+            self.flush_core_outputs(now);
             // A leaving member transfers its flows only once routers have stopped sending to it, and its successor's
             // hooks have moved the VIPs.
             if self.leave.withdrawn_at.is_some_and(|at| {
@@ -461,7 +461,7 @@ impl ControlDriver {
     // Outputs.
 
     /// Sends the core's pending frames, and passes each of its events to the part that acts on it.
-    fn drain(&mut self, now: Instant) {
+    fn flush_core_outputs(&mut self, now: Instant) {
         self.links.flush(now, &mut self.core);
         while let Some(event) = self.core.poll_event() {
             self.log.handle_core_event(&event, self.core.view(), &self.known_members);

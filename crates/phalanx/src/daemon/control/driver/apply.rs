@@ -32,7 +32,7 @@ impl ControlDriver {
         while let Some(change) = self.state.poll_change(Instant::now(), &self.backends.verdicts) {
             self.apply(Instant::now(), change);
         }
-        self.drain(Instant::now());
+        self.flush_core_outputs(Instant::now());
     }
 
     /// Takes the tables that a worker thread has prepared, and reports the changes of health that take effect with

@@ -165,7 +165,7 @@ impl ControlDriver {
                 Some(event) = inboxes.membership.recv() => {
                     let events = with_waiting(event, || inboxes.membership.try_recv()).collect();
                     if let Some(ended) = self.handle_membership_events(events) {
-                        return self.end(ended).await;
+                        return self.shut_down(ended).await;
                     }
                 }
                 Some(event) = inboxes.peers.recv() => {
@@ -229,7 +229,7 @@ impl ControlDriver {
             if self.leave.sequence.is_requested()
                 && policy::leave::exits_at_once(self.core.view(), self.state.file().node_name().is_some())
             {
-                return self.end(Ended::LEFT).await;
+                return self.shut_down(Ended::LEFT).await;
             }
         }
     }
@@ -246,7 +246,7 @@ impl ControlDriver {
 
     /// Shuts the member down: closes its sessions, gives up its lease, and reports the result of a leave. Returns
     /// `ended` with what the leave has left behind.
-    async fn end(mut self, mut ended: Ended) -> Ended {
+    async fn shut_down(mut self, mut ended: Ended) -> Ended {
         let file = self.state.file();
         let has_successor = policy::leave::has_successor(self.core.view(), file.member.id);
         let broken = self.leave.count_broken(file, &self.core, &*self.forwarder);

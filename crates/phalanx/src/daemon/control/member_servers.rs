@@ -40,7 +40,7 @@ pub(crate) struct MemberServers {
     /// See [`Needs::bypassed`].
     bypassed: BTreeSet<IpAddr>,
     peers: BTreeMap<MemberId, Peer>,
-    /// The result of the last [`Self::follow`].
+    /// The result of the last [`Self::update_from_offers`].
     reports: Vec<Report>,
 }
 
@@ -191,7 +191,7 @@ impl MemberServers {
     }
 
     /// Updates `offered_servers` from the view and the offers. Returns the health of the servers, if it has changed.
-    pub(super) fn follow(
+    pub(super) fn update_from_offers(
         &mut self,
         now: Instant,
         file: &Config,

@@ -161,10 +161,10 @@ impl Reachability {
         asked: &[ServiceKey],
         clients: &[(ServiceKey, Option<IpAddr>)],
     ) -> Serves {
-        let unaffirmed = self.clients.unaffirmed(clients, observer.advertisements);
+        let unreached = self.clients.services_with_unreached_clients(clients, observer.advertisements);
         let unresolved = observer.next_hops.unresolved().into_iter().collect();
         let age_of_pass = observer.verdicts.ages_of_passes(Instant::now(), unresolved);
-        self.outage.serves(asked, |key| age_of_pass(key).filter(|_| !unaffirmed.contains(key)))
+        self.outage.serves(asked, |key| age_of_pass(key).filter(|_| !unreached.contains(key)))
     }
 
     /// Reports the problems that follow from the verdict.

@@ -131,7 +131,7 @@ impl ClientPaths {
     }
 
     /// Returns the services of which this member cannot affirm that it reaches the `clients` in a peer's outage.
-    pub(in crate::daemon::control) fn unaffirmed(
+    pub(in crate::daemon::control) fn services_with_unreached_clients(
         &mut self,
         clients: &[(ServiceKey, Option<IpAddr>)],
         advertisements: &Advertisements,

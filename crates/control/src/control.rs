@@ -953,7 +953,7 @@ impl Control {
             return;
         }
         // This call starts the comparison with the new holders, so it waits for all of the conditions above.
-        if !self.final_comparison_done(now) || self.suspects() {
+        if !self.final_comparison_done(now) || self.is_any_member_suspected() {
             return;
         }
         self.handover.end_handover();

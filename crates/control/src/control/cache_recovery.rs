@@ -69,7 +69,7 @@ impl Control {
         records.retain(is_held);
         let (_, mut flows) = self.with_flows(now);
         flows.upsert(&records);
-        self.send(now, offers);
+        self.begin_transfer(now, offers);
         self.cache_snapshot = Some(kept);
     }
 

@@ -278,7 +278,7 @@ impl Control {
                 self.completed.count_silence(service, backend);
                 self.events.push_back(Event::HandshakesStalled(service, backend));
             }
-            Action::Transfer(transfer) => self.send(now, transfer),
+            Action::Transfer(transfer) => self.begin_transfer(now, transfer),
             Action::CompareSoon => self.scans.repair.compare_soon(now),
             Action::Report(event) => self.events.push_back(event),
         }

@@ -548,7 +548,7 @@ impl Control {
             self.scans.probes.rescan();
             self.scans.unconfirmed.rescan();
         } else if dropped {
-            self.drop_planned(now, planned_before.as_deref());
+            self.cancel_planned_change(now, planned_before.as_deref());
         }
         if let Some(planned) = planned {
             self.send_ahead(now, &planned);

@@ -658,7 +658,7 @@ impl Control {
             flows.push((record.key, record.idle_ms.saturating_sub(by_ms)));
         });
         self.forwarder.touch(&flows);
-        self.handover.skip(by);
+        self.handover.postpone(by);
         self.traffic.begin();
         self.calm_since = None;
     }

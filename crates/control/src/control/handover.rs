@@ -61,7 +61,7 @@ impl HandoverTimers {
     }
 
     /// Postpones all deadlines by the length of a pause, because we have not yet received what peers did during it.
-    pub(super) fn skip(&mut self, by: Duration) {
+    pub(super) fn postpone(&mut self, by: Duration) {
         for since in [&mut self.started_at, &mut self.sweep, &mut self.orphans, &mut self.stale_since] {
             *since = since.map(|at| at + by);
         }
@@ -130,7 +130,7 @@ mod tests {
         assert!(!after.linger_has_passed(now, Duration::ZERO), "no handover has started");
         after.begin(now, true);
         assert_eq!([59, 60].map(|s| after.linger_has_passed(now + s * SECOND, 60 * SECOND)), [false, true]);
-        after.skip(5 * SECOND);
+        after.postpone(5 * SECOND);
         assert_eq!([64, 65].map(|s| after.linger_has_passed(now + s * SECOND, 60 * SECOND)), [false, true]);
         after.begin(now, false);
         assert!(!after.in_handover(), "there is no previous table");

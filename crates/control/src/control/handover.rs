@@ -99,7 +99,7 @@ impl HandoverTimers {
     }
 
     /// Returns whether a sweep is due, and clears its timer if so.
-    pub(super) fn sweep(&mut self, now: Instant) -> bool {
+    pub(super) fn take_due_sweep(&mut self, now: Instant) -> bool {
         self.sweep.take_if(|at| *at <= now).is_some()
     }
 
@@ -157,9 +157,9 @@ mod tests {
         let mut after = HandoverTimers::default();
         after.defer_orphan_sweep(now);
         after.sweep_soon(now);
-        assert!(!after.sweep(now) && after.sweep(now + SWEEP_AFTER));
+        assert!(!after.take_due_sweep(now) && after.take_due_sweep(now + SWEEP_AFTER));
         assert!(after.keeps_orphans(now + SWEEP_AFTER) && after.is_sweeping());
         let later = now + ORPHAN_GRACE;
-        assert!(after.sweep(later) && !after.keeps_orphans(later) && !after.is_sweeping());
+        assert!(after.take_due_sweep(later) && !after.keeps_orphans(later) && !after.is_sweeping());
     }
 }

@@ -490,7 +490,7 @@ impl Services {
     }
 
     /// The backend indexes that any current or previous slot table uses.
-    pub(super) fn positions(&self) -> HashSet<BackendIndex> {
+    pub(super) fn backend_indexes_in_use(&self) -> HashSet<BackendIndex> {
         let previous = |plan: &ServicePlan| {
             let slots = plan
                 .previous_slots

@@ -113,7 +113,7 @@ impl Actions<'_> {
         order: &Order,
         value: OverrideValue,
     ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
-        let (lasts, deadline) = (time(order.for_ms, "for_ms")?, time(order.deadline_ms, "deadline_ms")?);
+        let (lasts, deadline) = (validated_duration(order.for_ms, "for_ms")?, validated_duration(order.deadline_ms, "deadline_ms")?);
         let is_late = lasts.zip(deadline).is_some_and(|(lasts, deadline)| deadline >= lasts);
         refuse_if(
             is_late,
@@ -507,7 +507,7 @@ pub(super) fn refuse_if(condition: bool, field: &'static str, message: &str) -> 
 }
 
 /// Validates a duration from a request.
-pub(super) fn time(ms: Option<u64>, field: &'static str) -> Result<Option<Duration>, Refusal> {
+pub(super) fn validated_duration(ms: Option<u64>, field: &'static str) -> Result<Option<Duration>, Refusal> {
     let time = ms.map(Duration::from_millis);
     refuse_if(
         time.is_some_and(|time| time.is_zero() || time > MAX_DURATION),

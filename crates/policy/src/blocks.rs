@@ -7,7 +7,7 @@ use phalanx_control::overrides::{MAX_BLOCKS, OverrideRequest, OverrideValue, Sub
 use phalanx_forwarder::Block;
 use phalanx_membership::Release;
 
-use super::actions::{Actions, FORCE_HINT, refuse_if, time};
+use super::actions::{Actions, FORCE_HINT, refuse_if, validated_duration};
 use super::name_lookup;
 
 /// The shortest prefixes that need no `force`. No single network is allocated a shorter one.
@@ -17,7 +17,7 @@ const SHORTEST_IPV6: u8 = 16;
 impl Actions<'_> {
     /// Returns the overrides for `phalanx block`, and its result.
     pub fn prepare_block(&self, order: &BlockOrder) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
-        let (prefix, lasts) = (prefix(order)?, time(order.for_ms, "for_ms")?);
+        let (prefix, lasts) = (prefix(order)?, validated_duration(order.for_ms, "for_ms")?);
         let service = order
             .service
             .as_ref()

@@ -10,7 +10,7 @@ use phalanx_flow::member::Liveness;
 use phalanx_membership::{MemberView, Release};
 use phalanx_status::named;
 
-use super::actions::{Actions, FORCE_HINT, refuse_if, time};
+use super::actions::{Actions, FORCE_HINT, refuse_if, validated_duration};
 use super::name_lookup;
 
 type Prepared = Result<(Vec<OverrideRequest>, Done), Refusal>;
@@ -20,7 +20,7 @@ impl Actions<'_> {
     /// unreachable site, or one that clients still need.
     pub(super) fn prepare_site_drain(&self, order: &Order, site: &str, vips: &Advertisements) -> Prepared {
         refuse_other_fields(order)?;
-        let (lasts, members) = (time(order.for_ms, "for_ms")?, self.members_at(site)?);
+        let (lasts, members) = (validated_duration(order.for_ms, "for_ms")?, self.members_at(site)?);
         if let Some(old) = members.iter().find(|member| member.predates(Release::V0_4)) {
             return Err(Refusal::Conflict(format!(
                 "member {} runs version {}, which ignores the drain of a site; nothing was changed; upgrade it first",

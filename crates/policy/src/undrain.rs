@@ -80,7 +80,7 @@ impl Actions<'_> {
             });
         }
         let warnings = subjects.iter().filter_map(|subject| self.warn_of_return(subject)).collect();
-        let requests = subjects.into_iter().filter_map(|subject| self.clearing(order, subject)).collect();
+        let requests = subjects.into_iter().filter_map(|subject| self.undrain_request(order, subject)).collect();
         Ok((requests, Done { done: results.join("; "), warnings, ..Done::default() }))
     }
 
@@ -138,7 +138,7 @@ impl Actions<'_> {
                     ));
                 }
             }
-            requests.extend(self.clearing(order, subject));
+            requests.extend(self.undrain_request(order, subject));
         }
         let rest = if weights.is_empty() {
             "its configured weights apply".to_owned()
@@ -154,7 +154,7 @@ impl Actions<'_> {
     ///
     /// With `keep_weight`, the request restores the weight that the drain has replaced. There is none if the override
     /// is only a weight.
-    fn clearing(&self, order: &Order, subject: Subject) -> Option<OverrideRequest> {
+    fn undrain_request(&self, order: &Order, subject: Subject) -> Option<OverrideRequest> {
         if let Some(set) = self.exchange.overrides().get(self.now, &subject).filter(|_| order.keep_weight)
             && let Some(weight) = set.weight(self.now)
         {

@@ -444,8 +444,8 @@ impl Control {
             self.expedite(now);
         }
         // These describe the outgoing view and its tables, so they are read before the view is replaced.
-        let complete = !self.transferring && self.all_switched();
-        let dropped = self.view.pending.is_some() && view.pending != self.view.pending;
+        let was_switch_complete = !self.transferring && self.all_switched();
+        let is_pending_view_gone = self.view.pending.is_some() && view.pending != self.view.pending;
         let planned_before = self.planner.rows.pending();
         let before = std::mem::replace(&mut self.view, Arc::clone(&view));
         self.scans.load.picks.note_end_of(now, &before);
@@ -459,7 +459,7 @@ impl Control {
         self.scans.load.pinned.share(now, self.settings.local, &view, &mut self.replicator);
         // With source NAT, the owner acts on a server's FIN or RST only if all members know those rules.
         self.planner.follows_servers = !view.members.iter().any(|member| member.predates(Release::V0_6));
-        let suspected = before.suspects();
+        let suspects_before = before.suspects();
         let resumed = self.resumed.take();
         let own = view.get(self.settings.local);
         // `note_missing` needs to know since when this member has had its current backend lists.
@@ -476,7 +476,7 @@ impl Control {
             }
         }
         let was_absent = self.mark_stale_on_return(now, resumed.is_some());
-        let tables = self.planner.rows.set_view(&view, complete);
+        let tables = self.planner.rows.set_view(&view, was_switch_complete);
         let (change, planned) =
             match tables.and_then(|change| Ok((change, self.planner.rows.set_pending(&view)?))) {
                 Ok(tables) => tables,
@@ -495,17 +495,17 @@ impl Control {
             self.traffic.begin();
         }
         self.planner.note_suspected_sites(&view);
-        let lost = change.as_ref().is_some_and(loses_members);
-        let still = view.suspects();
+        let has_lost_members = change.as_ref().is_some_and(loses_members);
+        let suspects_now = view.suspects();
         // A missing member may have flows that it has not replicated. They can be recovered only by hashing over the
         // backends that it used, so the planner keeps those slot tables for a while.
-        if lost || !still.is_empty() {
-            let newly = !still.is_subset(&suspected) || lost && suspected.is_empty();
+        if has_lost_members || !suspects_now.is_empty() {
+            let has_new_missing = !suspects_now.is_subset(&suspects_before) || has_lost_members && suspects_before.is_empty();
             let agree = |id: &MemberId| {
                 view.get(*id).is_some_and(|missing| missing.metadata.backends == self.backends.0)
             };
-            let agreed = self.backends.1.filter(|_| !still.is_empty() && still.iter().all(agree));
-            self.planner.note_missing(now, newly, agreed);
+            let agreed = self.backends.1.filter(|_| !suspects_now.is_empty() && suspects_now.iter().all(agree));
+            self.planner.note_missing(now, has_new_missing, agreed);
             self.planner.note_lost_site(&before, &view);
             // The missing member may have had young flows. Members have different values of `replicate_after` while an
             // operator changes it, so the peers' settings count too.
@@ -528,7 +528,7 @@ impl Control {
         if change.is_some()
             || is_settled_changed
             || is_wait_changed
-            || !still.is_empty()
+            || !suspects_now.is_empty()
             || resumed.is_some()
             || !view.differs_only_in_reports(&before)
         {
@@ -547,7 +547,7 @@ impl Control {
             self.switch(now, &change, planned_before.as_deref());
             self.scans.probes.rescan();
             self.scans.unconfirmed.rescan();
-        } else if dropped {
+        } else if is_pending_view_gone {
             self.cancel_planned_change(now, planned_before.as_deref());
         }
         if let Some(planned) = planned {
@@ -615,18 +615,18 @@ impl Control {
 
     /// Handles the forwarder's events and runs the timers.
     pub fn handle_timeout(&mut self, now: Instant) {
-        let still = self
+        let paused_for = self
             .last_run
             .replace(now)
             .map(|last_run| now.saturating_duration_since(last_run))
             .unwrap_or_default();
         // This step judges records by their idle times, so it must precede `handle_pause`, which changes them.
-        self.with_context(now, |_, source_nat, context| source_nat.held.handle_timeout(context, still));
-        if still >= PAUSE_THRESHOLD {
-            self.handle_pause(still);
+        self.with_context(now, |_, source_nat, context| source_nat.held.handle_timeout(context, paused_for));
+        if paused_for >= PAUSE_THRESHOLD {
+            self.handle_pause(paused_for);
         }
         // Peers may have taken over this member's rows during the pause, and have changed their records.
-        if still >= STALE_AFTER {
+        if paused_for >= STALE_AFTER {
             self.begin_stale_period(now);
         }
         self.take_events(now);

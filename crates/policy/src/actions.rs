@@ -113,14 +113,17 @@ impl Actions<'_> {
         order: &Order,
         value: OverrideValue,
     ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
-        let (lasts, deadline) = (validated_duration(order.for_ms, "for_ms")?, validated_duration(order.deadline_ms, "deadline_ms")?);
+        let lasts = validated_duration(order.for_ms, "for_ms")?;
+        let deadline = validated_duration(order.deadline_ms, "deadline_ms")?;
         let is_late = lasts.zip(deadline).is_some_and(|(lasts, deadline)| deadline >= lasts);
         refuse_if(
             is_late,
             "deadline_ms",
             "the drain would expire before its deadline; use a longer duration or an earlier deadline",
         )?;
-        let (targets, mut requests, mut done) = (self.targets(order)?, Vec::new(), Done::default());
+        let targets = self.targets(order)?;
+        let mut requests = Vec::new();
+        let mut done = Done::default();
         for target in &targets {
             let (sentence, warning) = self.validate(order, target, value, (lasts, deadline))?;
             done.done = sentence;

@@ -17,7 +17,8 @@ const SHORTEST_IPV6: u8 = 16;
 impl Actions<'_> {
     /// Returns the overrides for `phalanx block`, and its result.
     pub fn prepare_block(&self, order: &BlockOrder) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
-        let (prefix, lasts) = (prefix(order)?, validated_duration(order.for_ms, "for_ms")?);
+        let prefix = prefix(order)?;
+        let lasts = validated_duration(order.for_ms, "for_ms")?;
         let service = order
             .service
             .as_ref()

@@ -20,7 +20,8 @@ impl Actions<'_> {
     /// unreachable site, or one that clients still need.
     pub(super) fn prepare_site_drain(&self, order: &Order, site: &str, vips: &Advertisements) -> Prepared {
         refuse_other_fields(order)?;
-        let (lasts, members) = (validated_duration(order.for_ms, "for_ms")?, self.members_at(site)?);
+        let lasts = validated_duration(order.for_ms, "for_ms")?;
+        let members = self.members_at(site)?;
         if let Some(old) = members.iter().find(|member| member.predates(Release::V0_4)) {
             return Err(Refusal::Conflict(format!(
                 "member {} runs version {}, which ignores the drain of a site; nothing was changed; upgrade it first",

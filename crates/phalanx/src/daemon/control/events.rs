@@ -68,7 +68,8 @@ pub(crate) struct EventLog {
     warning_reporter: Reporter,
     lost_reporter: Reporter,
     plan_reporter: Reporter,
-    /// The members that were lost while this member [had no route to its peers](KnownMembers::lacks_route_to_peers), or just after.
+    /// The members that were lost while this member [had no route to its peers](KnownMembers::lacks_route_to_peers), or
+    /// just after.
     lost_without_route: HashSet<MemberId>,
     lacked_route_at: Option<Instant>,
     /// When each peer's refusal of records was last logged.
@@ -92,8 +93,8 @@ impl EventLog {
         self.add_to_history(EventKind::Other, ChangeLevel::Error, &format!("reload refused: {error}"));
     }
 
-    /// Reports a membership event, which `known_members` has already handled. `was_lost` is true if the event's member was
-    /// listed as lost until now.
+    /// Reports a membership event, which `known_members` has already handled. `was_lost` is true if the event's member
+    /// was listed as lost until now.
     pub(super) fn handle_member_event(&mut self, event: MemberEvent, was_lost: bool, known_members: &KnownMembers) {
         match event {
             // Most of these clear before an operator could react. `Monitors::check_view` reports those that persist.

@@ -57,7 +57,7 @@ pub struct Verdict {
     /// See [`comparison::first_passes`].
     first_passes: BTreeMap<ServiceKey, Instant>,
     awaited_checks: Vec<ServiceKey>,
-    alarm: Option<isolation::Alarm>,
+    silent_period: Option<isolation::SilentPeriod>,
 }
 
 impl Verdict {
@@ -73,10 +73,14 @@ impl Verdict {
     }
 }
 
-/// Judges a member. Call it several times per second, and when `peers` has the replies to a query.
+/// Decides whether a member is cut off, and which flows and routes it leaves to a peer. `last` is the previous verdict.
+///
+/// Call it several times per second, and when `peers` has the replies to a query.
 pub fn judge(now: Instant, own: &Evidence<'_>, peers: &Reports, last: &Verdict) -> Verdict {
-    let alarm = isolation::alarm(now, &own.contact, last.alarm);
+    let silent_period = isolation::track_silence(now, &own.contact, last.silent_period);
     let first_passes = comparison::first_passes(now, own.outage, peers, &last.first_passes);
+    // Some member's check always finds a recovered backend first. So a peer's pass is ignored until this member has
+    // failed a check that began later.
     let is_unconfirmed = |key: &ServiceKey| {
         first_passes
             .get(key)
@@ -90,11 +94,11 @@ pub fn judge(now: Instant, own: &Evidence<'_>, peers: &Reports, last: &Verdict) 
             .filter(|key| !last.first_passes.contains_key(key))
             .copied()
             .collect(),
-        isolation: isolation::isolation(now, &own.contact, alarm),
+        isolation: isolation::isolation(now, &own.contact, silent_period),
         flows: comparison::flows(now, own, peers, last.flows),
         routes: comparison::routes(now, own, peers, &last.routes),
         first_passes,
-        alarm,
+        silent_period,
     }
 }
 

@@ -7,7 +7,7 @@ use phalanx_control::overrides::{MAX_BLOCKS, OverrideRequest, OverrideValue, Sub
 use phalanx_forwarder::Block;
 use phalanx_membership::Release;
 
-use super::actions::{Actions, FORCE_HINT, refuse_if, time};
+use super::actions::{Actions, FORCE_HINT, refuse_if, validated_duration};
 use super::name_lookup;
 
 /// The shortest prefixes that need no `force`. No single network is allocated a shorter one.
@@ -17,7 +17,8 @@ const SHORTEST_IPV6: u8 = 16;
 impl Actions<'_> {
     /// Returns the overrides for `phalanx block`, and its result.
     pub fn prepare_block(&self, order: &BlockOrder) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
-        let (prefix, lasts) = (prefix(order)?, time(order.for_ms, "for_ms")?);
+        let prefix = prefix(order)?;
+        let lasts = validated_duration(order.for_ms, "for_ms")?;
         let service = order
             .service
             .as_ref()
@@ -75,7 +76,8 @@ impl Actions<'_> {
             "unblock only clears a block and does not take this field; omit it",
         )?;
         let (prefix, now, overrides) = (prefix(order)?, self.now, self.exchange.overrides());
-        // The service may have been removed, or have passed its name on to another one.
+        // Blocks are matched by the name stored with them, because their service may have been removed, or have passed
+        // its name on to another one.
         let is_named = |block: &Block| {
             block.prefix == prefix
                 && block.service.map(|key| overrides.service_name(key)) == order.service.as_deref()
@@ -90,6 +92,7 @@ impl Actions<'_> {
             named.push(Block { service: service.transpose()?.map(ServiceSpec::key), prefix });
         }
         let (scope, name) = (named[0].service, overrides.describe(&Subject::Block(named[0])));
+        // Other blocks and `denied_sources` may still cover these clients, which the operator must learn.
         let overlaps = |other: &IpNet| other.contains(&prefix) || prefix.contains(other);
         let others = others.into_iter().filter(|other| {
             overlaps(&other.prefix) && (scope.is_none() || other.service.is_none() || other.service == scope)
@@ -123,6 +126,7 @@ impl Actions<'_> {
         Ok((named.into_iter().map(request).collect(), Done { done, warnings, ..Done::default() }))
     }
 
+    /// Iterates over the services that a block applies to.
     fn services_of(&self, block: Block) -> impl Iterator<Item = &ServiceSpec> {
         self.effective
             .services
@@ -130,7 +134,7 @@ impl Actions<'_> {
             .filter(move |service| block.service.is_none_or(|key| key == service.key()))
     }
 
-    /// Says why a block is probably not meant, as the rest of a sentence that begins with its prefix.
+    /// Returns why a block is probably a mistake, as the rest of a sentence that begins with its prefix.
     fn mistake(&self, block: Block) -> Option<String> {
         let prefix = block.prefix;
         let shortest = if prefix.addr().is_ipv4() { SHORTEST_IPV4 } else { SHORTEST_IPV6 };

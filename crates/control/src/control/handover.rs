@@ -61,7 +61,7 @@ impl HandoverTimers {
     }
 
     /// Postpones all deadlines by the length of a pause, because we have not yet received what peers did during it.
-    pub(super) fn skip(&mut self, by: Duration) {
+    pub(super) fn postpone(&mut self, by: Duration) {
         for since in [&mut self.started_at, &mut self.sweep, &mut self.orphans, &mut self.stale_since] {
             *since = since.map(|at| at + by);
         }
@@ -99,7 +99,7 @@ impl HandoverTimers {
     }
 
     /// Returns whether a sweep is due, and clears its timer if so.
-    pub(super) fn sweep(&mut self, now: Instant) -> bool {
+    pub(super) fn take_due_sweep(&mut self, now: Instant) -> bool {
         self.sweep.take_if(|at| *at <= now).is_some()
     }
 
@@ -130,7 +130,7 @@ mod tests {
         assert!(!after.linger_has_passed(now, Duration::ZERO), "no handover has started");
         after.begin(now, true);
         assert_eq!([59, 60].map(|s| after.linger_has_passed(now + s * SECOND, 60 * SECOND)), [false, true]);
-        after.skip(5 * SECOND);
+        after.postpone(5 * SECOND);
         assert_eq!([64, 65].map(|s| after.linger_has_passed(now + s * SECOND, 60 * SECOND)), [false, true]);
         after.begin(now, false);
         assert!(!after.in_handover(), "there is no previous table");
@@ -157,9 +157,9 @@ mod tests {
         let mut after = HandoverTimers::default();
         after.defer_orphan_sweep(now);
         after.sweep_soon(now);
-        assert!(!after.sweep(now) && after.sweep(now + SWEEP_AFTER));
+        assert!(!after.take_due_sweep(now) && after.take_due_sweep(now + SWEEP_AFTER));
         assert!(after.keeps_orphans(now + SWEEP_AFTER) && after.is_sweeping());
         let later = now + ORPHAN_GRACE;
-        assert!(after.sweep(later) && !after.keeps_orphans(later) && !after.is_sweeping());
+        assert!(after.take_due_sweep(later) && !after.keeps_orphans(later) && !after.is_sweeping());
     }
 }

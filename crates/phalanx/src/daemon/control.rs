@@ -54,6 +54,7 @@ pub(super) mod events;
 mod explain;
 mod forgetting;
 pub(super) mod inboxes;
+pub(super) mod known_members;
 pub(super) mod leave;
 pub(super) mod links;
 pub(super) mod member_servers;
@@ -63,7 +64,6 @@ pub(super) mod reachability;
 mod rebalance;
 mod reload;
 pub(super) mod report;
-pub(super) mod roster;
 pub(super) mod withdrawal;
 
 use advertising::Advertising;
@@ -71,13 +71,13 @@ use backends::Backends;
 use driver::apply::Prepared;
 use events::EventLog;
 use inboxes::{Finished, Inboxes, with_waiting};
+use known_members::KnownMembers;
 use leave::Leave;
 use links::Links;
 use member_servers::MemberServers;
 use overrides::OverrideDriver;
 use reachability::Reachability;
 use report::Monitors;
-use roster::Roster;
 
 /// The refresh intervals of the admin API's status and of the gossiped metadata.
 const STATUS_EVERY: Duration = Duration::from_millis(250);
@@ -137,7 +137,7 @@ pub(super) struct ControlDriver {
     pub(super) advertising: Advertising,
     pub(super) nat_replies: NatReplyExchange,
     pub(super) leave: Leave,
-    pub(super) roster: Roster,
+    pub(super) known_members: KnownMembers,
     pub(super) log: EventLog,
     pub(super) connection_log: ConnectionWriter,
     pub(super) monitors: Monitors,
@@ -155,6 +155,7 @@ impl ControlDriver {
         let forwarder = Arc::clone(&self.forwarder);
         self.start(ran_at);
         loop {
+            // The core says how long the task may sleep, and which of the forwarder's events end the sleep early.
             let Sleep { interval, wake_on } = self.core.sleep();
             let sleep = alarm.sleep_until(status_at.min(ran_at + interval));
             let has_events =
@@ -164,16 +165,18 @@ impl ControlDriver {
                 Some(event) = inboxes.membership.recv() => {
                     let events = with_waiting(event, || inboxes.membership.try_recv()).collect();
                     if let Some(ended) = self.handle_membership_events(events) {
-                        return self.end(ended).await;
+                        return self.shut_down(ended).await;
                     }
                 }
                 Some(event) = inboxes.peers.recv() => {
                     // Frames arrive in bursts. Batching lets one round of the replicator serve many of them.
                     with_waiting(event, || inboxes.peers.try_recv()).take(PEER_EVENT_BATCH).for_each(|event| self.handle_peer(event));
-                    // The forwarder's events are cheaper in one batch per poll interval.
+                    // Frames do not bring the timers forward, because the forwarder's events are cheaper in one batch
+                    // per poll interval.
                     let next = self.core.sleep();
                     runs_timers = Instant::now() >= ran_at + next.interval;
-                    // The acknowledgements share a datagram with the records of an imminent poll.
+                    // If the next poll is imminent, the acknowledgements wait for it, and share a datagram with its
+                    // records.
                     if !runs_timers && next.wake_on.is_none() && !self.core.replicator().should_flush() {
                         continue;
                     }
@@ -193,7 +196,7 @@ impl ControlDriver {
             }
             // Send pending messages first, because the steps below may visit every service or flow.
             let now = Instant::now();
-            self.drain(now);
+            self.flush_core_outputs(now);
             if status_at <= now {
                 status_at = now + STATUS_EVERY;
                 self.log.counters.inboxes = inboxes.lengths();
@@ -208,11 +211,14 @@ impl ControlDriver {
                 continue;
             }
             let now = Instant::now();
+            // A long turn of this task must not count as a pause, which would mark all records as stale.
             self.core.limit_pause(now, self.shared.lease.take_longest_pause());
             self.core.handle_timeout(now);
             self.connection_log.write(self.core.take_ended_connections());
             ran_at = now;
-            self.drain(now);
+            self.flush_core_outputs(now);
+            // A leaving member transfers its flows only once routers have stopped sending to it, and its successor's
+            // hooks have moved the VIPs.
             if self.leave.withdrawn_at.is_some_and(|at| {
                 !self.advertising.withdrawal.is_pending(now)
                     && !self.advertising.awaits_successor(self.state.file(), now - at)
@@ -223,7 +229,7 @@ impl ControlDriver {
             if self.leave.sequence.is_requested()
                 && policy::leave::exits_at_once(self.core.view(), self.state.file().node_name().is_some())
             {
-                return self.end(Ended::LEFT).await;
+                return self.shut_down(Ended::LEFT).await;
             }
         }
     }
@@ -238,7 +244,9 @@ impl ControlDriver {
         self.reconcile();
     }
 
-    async fn end(mut self, mut ended: Ended) -> Ended {
+    /// Shuts the member down: closes its sessions, gives up its lease, and reports the result of a leave. Returns
+    /// `ended` with what the leave has left behind.
+    async fn shut_down(mut self, mut ended: Ended) -> Ended {
         let file = self.state.file();
         let has_successor = policy::leave::has_successor(self.core.view(), file.member.id);
         let broken = self.leave.count_broken(file, &self.core, &*self.forwarder);
@@ -248,7 +256,8 @@ impl ControlDriver {
             && !has_successor
             && broken > 0
         {
-            // Nobody would remove a Kubernetes node's maps when Phalanx is uninstalled.
+            // The pinned maps let the next start continue the connections. A Kubernetes node keeps none, because nobody
+            // would remove them when Phalanx is uninstalled.
             *keeps_maps = file.node_name().is_none() && self.checkpoint.store_stop(&*self.forwarder);
             leave::log_stop(broken, *keeps_maps);
         }
@@ -256,6 +265,8 @@ impl ControlDriver {
         self.links.peers().shutdown().await;
         self.forwarder.renew_lease(Duration::ZERO);
         self.forwarder.set_lease_grace(Duration::ZERO);
+        // Routers go on sending for a while. Without a filter, the kernel would route those packets back, or reset
+        // connections that other members now serve.
         if let Ended::Left { dropping_for, .. } = &mut ended {
             let plan = self.core.planner().plan();
             let peers = self.next_hops.l2_peers();
@@ -269,13 +280,14 @@ impl ControlDriver {
         self.core.end_half_closed_connections();
         self.connection_log.write(self.core.take_ended_connections());
         self.connection_log.flush().await;
+        // The next start must not form a cluster without the members that now have the connections.
         let successors = policy::leave::successors(self.core.view(), self.state.file().member.id);
         self.leave.store_successors(successors.collect()).await;
         if !self.leave.is_hurried {
             self.advertising.hooks.finish().await;
         }
         if let Ended::Left { keeps_maps, .. } = ended {
-            let name = self.roster.name_of(self.state.file().member.id);
+            let name = self.known_members.name_of(self.state.file().member.id);
             self.leave.notify_waiters(&name, has_successor, broken, keeps_maps);
         }
         ended
@@ -283,8 +295,10 @@ impl ControlDriver {
 
     // Inputs.
 
+    /// Handles the queued events of the membership layer in order. Returns why the daemon ends, if one of them ends it.
     fn handle_membership_events(&mut self, mut events: VecDeque<MembershipEvent>) -> Option<Ended> {
         while let Some(event) = events.pop_front() {
+            // Each view costs a row table, so one that only adds members is skipped if the next view does too.
             if let Some(view) = event.view()
                 && let Some(next) = events.iter().find_map(MembershipEvent::view)
                 && is_superseded(self.core.view(), view, next)
@@ -300,10 +314,12 @@ impl ControlDriver {
         None
     }
 
+    /// Passes one event of the membership layer to the parts that it concerns. Returns why the daemon ends, if it does.
     fn handle_membership(&mut self, event: MembershipEvent) -> Option<Ended> {
         match event {
             MembershipEvent::View(view, heard) => {
-                if !self.roster.lacks_route_to_peers() {
+                // Without a route to its peers, this member's view says nothing about their failures.
+                if !self.known_members.lacks_route_to_peers() {
                     let rows = self.core.planner().rows.current();
                     self.queries.incidents.watch_members((self.core.view(), &view), &rows, &heard);
                 }
@@ -339,8 +355,8 @@ impl ControlDriver {
     }
 
     fn handle_member_event(&mut self, event: MemberEvent) {
-        let was_lost = self.roster.handle_event(Instant::now(), &event, &self.cluster);
-        self.log.handle_member_event(event, was_lost, &self.roster);
+        let was_lost = self.known_members.handle_event(Instant::now(), &event, &self.cluster);
+        self.log.handle_member_event(event, was_lost, &self.known_members);
     }
 
     fn handle_view(&mut self, view: Arc<View>) {
@@ -368,11 +384,12 @@ impl ControlDriver {
         let counters = self.forwarder.counters();
         let unprotected = self.core.replicator().unprotected() as u64;
         self.state.inputs.own.counts = Counts { at: Some(now), flows: counters.flows, unprotected };
-        self.log.report_lost(now, &self.roster);
-        for (id, reason) in self.roster.poll_forgotten(now, &self.cluster) {
+        self.log.report_lost(now, &self.known_members);
+        for (id, reason) in self.known_members.poll_forgotten(now, &self.cluster) {
             self.handle_forgotten(id, Some(reason));
         }
         self.store_checkpoint();
+        // A member takes a new address only at its start, so it leaves in order to be restarted.
         if !self.leave.sequence.is_requested()
             && let Some(address) = self.state.file().member.better_address(&System::default())
         {
@@ -412,7 +429,7 @@ impl ControlDriver {
 
     /// Forgets a member on an operator's request. Returns true if it was lost.
     fn forget(&mut self, id: MemberId) -> bool {
-        let was_lost = self.roster.is_lost(id) && self.roster.forget(id);
+        let was_lost = self.known_members.is_lost(id) && self.known_members.forget(id);
         if was_lost {
             self.handle_forgotten(id, None);
             // The status must show this before the client gets its reply.
@@ -421,16 +438,19 @@ impl ControlDriver {
         was_lost
     }
 
+    /// Reports that a lost member is no longer listed, and drops its name and its server. Without a `reason`, an
+    /// operator has asked for that.
     fn handle_forgotten(&mut self, id: MemberId, reason: Option<Forgotten>) {
-        self.log.handle_forgotten(id, reason, &self.roster);
+        self.log.handle_forgotten(id, reason, &self.known_members);
         phalanx_status::names::forget(id);
         self.servers.forget(id);
         self.read_lost_members();
         self.state.inputs.ticks.advance();
     }
 
+    /// Passes the current lost members to the next hops, the reconciler's inputs and the verdicts.
     fn read_lost_members(&mut self) {
-        let lost = self.roster.lost_addresses();
+        let lost = self.known_members.lost_addresses();
         if lost != self.state.inputs.lost {
             self.next_hops.set_lost_members(lost.clone());
             self.state.inputs.lost = lost;
@@ -440,11 +460,11 @@ impl ControlDriver {
 
     // Outputs.
 
-    /// Passes on the pending outputs of the core.
-    fn drain(&mut self, now: Instant) {
+    /// Sends the core's pending frames, and passes each of its events to the part that acts on it.
+    fn flush_core_outputs(&mut self, now: Instant) {
         self.links.flush(now, &mut self.core);
         while let Some(event) = self.core.poll_event() {
-            self.log.handle_core_event(&event, self.core.view(), &self.roster);
+            self.log.handle_core_event(&event, self.core.view(), &self.known_members);
             match event {
                 ControlEvent::Installed(mut destinations) => {
                     policy::placements::excuse_foreign_backends(
@@ -473,6 +493,7 @@ impl ControlDriver {
         self.checkpoint.store(self.state.file(), services, &self.core, &*self.forwarder);
     }
 
+    /// Publishes a snapshot of the member's state for the admin API.
     fn publish_status(&mut self, now: Instant) {
         let counters = self.core.counters();
         self.log.counters.evicted_flows = counters.evicted_flows;
@@ -483,8 +504,8 @@ impl ControlDriver {
         self.log.counters.is_behind = self.monitors.check_load(now, &self.core, &self.links);
         let status = Status {
             counters: self.log.counters.clone(),
-            lost: self.roster.lost().collect(),
-            remote_sites: self.roster.remote_sites().clone(),
+            lost: self.known_members.lost().collect(),
+            remote_sites: self.known_members.remote_sites().clone(),
             cluster: Arc::clone(&self.cluster),
             overrides: Arc::clone(self.overrides.current()),
             health: Arc::clone(self.backends.health()),
@@ -502,6 +523,7 @@ impl ControlDriver {
         self.take_leave_steps(steps);
     }
 
+    /// Carries out the steps that the leave sequence has returned.
     fn take_leave_steps(&mut self, steps: &[LeaveStep]) {
         for step in steps {
             match step {

@@ -7,7 +7,7 @@ use phalanx_config::MemberConfig;
 use phalanx_flow::MemberId;
 use phalanx_membership::ClusterView;
 
-use super::roster::Roster;
+use super::known_members::KnownMembers;
 use crate::daemon::operator_request::Reply;
 use crate::daemon::peer_rpc;
 use crate::daemon::peers::Peers;
@@ -23,25 +23,27 @@ pub(super) struct Forgetting {
 }
 
 impl Forgetting {
+    /// Validates a request to forget member `id`. A member that is in the view cannot be forgotten.
     pub(super) fn of(
         id: MemberId,
         local: &MemberConfig,
         view: &Arc<ClusterView>,
-        roster: &Roster,
+        known_members: &KnownMembers,
     ) -> Result<Self, Refusal> {
-        let name = roster.name_of(id);
+        let name = known_members.name_of(id);
         if view.get(id).is_some() {
             return Err(Refusal::Conflict(format!(
                 "{name} is in the cluster, so nothing was changed; to remove it, run `phalanx leave` there"
             )));
         }
-        let address = roster.address_of(id).filter(|_| roster.is_lost(id));
+        let address = known_members.address_of(id).filter(|_| known_members.is_lost(id));
         let mut seeds = local.seeds.iter().chain(&local.remote_seeds);
         let is_seed = seeds.any(|seed| seed.member_id() == id || Some(seed.address.ip()) == address);
         Ok(Self { id, name, is_seed, local: local.id, view: Arc::clone(view) })
     }
 
-    /// Replies when the peers have answered or timed out. `was_lost` says whether this member has listed it.
+    /// Asks all peers to forget the member, and replies when they have answered or timed out. `was_lost` is true if
+    /// this member had listed it as lost.
     pub(super) fn tell_peers(self, was_lost: bool, peers: Peers, reply: Reply) {
         tokio::spawn(async move {
             let (replies, missing) =

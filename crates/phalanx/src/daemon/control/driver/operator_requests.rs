@@ -31,7 +31,7 @@ impl ControlDriver {
             }
             Request::ReloadRefused(error) => self.log.count_refused_reload(&error),
             Request::Leave => self.request_leave(),
-            // The client has given up, and takes the action for failed.
+            // The client has given up and assumes that the action has failed, so it must not take effect.
             Request::Act(_, reply) if reply.is_closed() => {}
             Request::Act(action, reply) => self.act(action, reply),
             Request::Eject(key, failing) => {
@@ -86,7 +86,7 @@ impl ControlDriver {
             },
             Action::Forget(order) => {
                 let id = MemberId(order.member);
-                return match Forgetting::of(id, &self.state.file().member, &self.cluster, &self.roster) {
+                return match Forgetting::of(id, &self.state.file().member, &self.cluster, &self.known_members) {
                     Ok(forgetting) => {
                         forgetting.tell_peers(self.forget(id), self.links.peers().clone(), reply)
                     }
@@ -115,6 +115,7 @@ impl ControlDriver {
         }
     }
 
+    /// Collects the state against which an operator's action is validated.
     fn actions(&self) -> Actions<'_> {
         Actions {
             local: self.state.file().member.id,
@@ -144,7 +145,7 @@ impl ControlDriver {
         done.changed = Some(requests.iter().any(|request| overrides.is_changed_by(now, request)));
         done.warnings.extend(self.overrides.warn_of_shortened(now, &requests));
         self.overrides.exchange.set(now, wall_ms(), local, requests);
-        let confirmation = Confirmation::new(&self.cluster, local, &self.roster);
+        let confirmation = Confirmation::new(&self.cluster, local, &self.known_members);
         let request = peer_rpc::Overrides::from(self.overrides.current().to_wire(now));
         let replies = self.links.peers().ask_all(confirmation.members(), request, peer_rpc::Limits::DEFAULT);
         let stored = self.overrides_in_force(now);
@@ -172,6 +173,7 @@ impl ControlDriver {
         }
     }
 
+    /// Validates an operator's leave, and begins it unless it is a dry run or has begun already.
     fn order_leave(&mut self, order: &LeaveOrder) -> Result<Done, Refusal> {
         let is_leaving = self.leave.sequence.is_requested();
         let done =

@@ -13,7 +13,7 @@ use crate::daemon::policy::lost_members::{Forgotten, LostMembers};
 use crate::daemon::policy::name_lookup;
 
 /// The addresses and sites of the members, and which of them are lost.
-pub(crate) struct Roster {
+pub(crate) struct KnownMembers {
     own_address: IpAddr,
     lost: LostMembers,
     /// The addresses of the members in the view that share this member's row table.
@@ -24,7 +24,7 @@ pub(crate) struct Roster {
     remote_sites: BTreeMap<MemberId, String>,
 }
 
-impl Roster {
+impl KnownMembers {
     pub(crate) fn new(own_address: IpAddr) -> Self {
         Self {
             own_address,
@@ -40,6 +40,7 @@ impl Roster {
         &self.remote_sites
     }
 
+    /// Learns the names, addresses and sites of the members in `view`. Those of departed members are kept for messages.
     pub(super) fn set_view(&mut self, view: &ClusterView) {
         names::learn(&view.members);
         let at_sites = view.members.iter().filter(|member| !member.metadata.site.is_empty());
@@ -89,11 +90,11 @@ impl Roster {
         sharing_rows.filter_map(|(_, address, _)| address).collect()
     }
 
-    /// Returns true if the event is about a member that was lost until now.
+    /// Updates the list of lost members. Returns true if the event is about a member that was lost until now.
     pub(super) fn handle_event(&mut self, now: Instant, event: &Event, view: &ClusterView) -> bool {
         match *event {
             Event::MemberUp(id) => self.lost.remove(id),
-            // A member of another site may have left during a partition.
+            // A member of another site may have left during a partition, and so be listed as lost.
             Event::MemberDown { id, reason: DownReason::Left } => self.forget(id),
             Event::MemberDown { id, reason: DownReason::Confirmed } => {
                 let name = names::all().get(id.0).map(str::to_owned);

@@ -127,7 +127,7 @@ fn orphans_are_swept_without_a_table_change() {
     let records: Vec<Record> = (0..FLOWS).map(record).collect();
     let late = TransferPlan { holders: [(MemberId(3), records)].into(), ..TransferPlan::default() };
     let now = cluster.now;
-    cluster.control(1).send(now, late);
+    cluster.control(1).begin_transfer(now, late);
     cluster.pass(TICK);
     assert!((0..FLOWS).all(|n| cluster.has(3, n)));
     // The receiver's view may lag, so it keeps the orphans even if a sweep is due. It marks them as stale.
@@ -214,7 +214,7 @@ fn records_received_for_a_previous_table_are_kept_as_stale() {
     let records = |flows: &[u16]| flows.iter().map(|n| record(*n)).collect::<Vec<Record>>();
     let holders = [(MemberId(1), [records(&held_before), records(&holds)].concat())].into();
     let (now, sent) = (cluster.now, TransferPlan { holders, ..TransferPlan::default() });
-    cluster.control(2).send(now, sent);
+    cluster.control(2).begin_transfer(now, sent);
     cluster.pass(4 * TICK);
     assert!(held_before.iter().all(|n| cluster.is_stale(1, *n)));
     assert!(holds.iter().all(|n| cluster.has(1, *n) && !cluster.is_stale(1, *n)), "negative control");
@@ -363,7 +363,7 @@ fn recovered_elsewhere(backend: BackendId, state: FlowState) -> [Record; 2] {
     cluster.forwarder(2).upsert(&[recovered]);
     let sent = TransferPlan { holders: [(MemberId(1), vec![recovered])].into(), ..TransferPlan::default() };
     let now = cluster.now;
-    cluster.control(2).send(now, sent);
+    cluster.control(2).begin_transfer(now, sent);
     cluster.pass(TICK);
     [1, 2].map(|id| cluster.forwarder(id).get(&key(n)).expect("the record exists"))
 }

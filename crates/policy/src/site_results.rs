@@ -76,6 +76,10 @@ pub fn rebalance(replies: Replies) -> Result<Done, Refusal> {
         };
         sentences.push(format!("site {site}: {}", done.done));
         all.warnings.extend(done.warnings);
+        // A site with a version before 0.7 does not say whether it has changed anything.
+        if let Some(changed) = done.changed {
+            *all.changed.get_or_insert(false) |= changed;
+        }
         let Some(part) = done.rebalance else { continue };
         let sum = all.rebalance.get_or_insert_default();
         sum.remaining += part.remaining;
@@ -174,7 +178,7 @@ mod tests {
                     evicted: 2,
                 }];
                 let rebalance = Some(Rebalance { backends, remaining: 2, members: vec![1] });
-                Some(reply_of(Ok(Done { rebalance, ..Done::default() })))
+                Some(reply_of(Ok(Done { rebalance, changed: Some(true), ..Done::default() })))
             }
             '-' => Some(reply_of(Err(Refusal::Conflict("busy".to_owned())))),
             _ => None,
@@ -187,6 +191,7 @@ mod tests {
         ] {
             let replies = ('a'..).zip(sites.chars()).map(|(site, kind)| (site.to_string(), reply(kind)));
             let result = rebalance(replies.collect()).map(|done| {
+                assert_eq!(done.changed, Some(true), "{sites}");
                 let sum = done.rebalance.unwrap();
                 (sum.remaining, sum.backends[0].active, done.warnings.concat())
             });

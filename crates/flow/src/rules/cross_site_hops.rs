@@ -1,4 +1,7 @@
-//! Next hops that exist only with `owner_site = "entry"`, where each site has its own row for a flow.
+//! Finds a flow's record after a route change has moved its client to another site.
+//!
+//! These hops exist only with `owner_site = "entry"`. A flow is then owned at its *entry site*, where its packets reach
+//! the cluster, so each site has its own row for the flow.
 //!
 //! ```text
 //!   row at site 1: owner = best member of site 1, backup = best member of the other sites

@@ -1,5 +1,7 @@
 //! Stage 4: chooses the member that gets the packet if this member hands it off (rule 2).
 //!
+//! A member that cannot trust its own record of a flow asks others by handing the packet to them, one after the other.
+//!
 //! [`Facts::route`] lists the candidates in order of priority. Those that exist only with several sites are in
 //! `cross_site_hops`.
 
@@ -95,8 +97,11 @@ macro_rules! first_hop {
 }
 
 impl<T: Tables> Facts<'_, T> {
-    /// Chooses the next hop: the first candidate in the list that names a member. Members that are alive, at any site,
-    /// come before members that are suspected.
+    /// Chooses the member that gets the packet if it is handed off, and finds out whether this member may decide on the
+    /// flow itself (`has_authority`).
+    ///
+    /// Each candidate below names a member only if its case applies, and the first that does so wins. Members that are
+    /// alive, at any site, come before suspected ones, because a packet that is sent to a dead member is lost.
     #[inline(always)]
     pub(super) fn route(&self) -> Route {
         let hop = first_hop![

@@ -1,4 +1,4 @@
-//! The results of all stages for one packet.
+//! The working memory of the packet decision, in which each stage leaves its result for the later ones.
 
 use super::classify_packet::Input;
 use super::next_member::{HopReason, Route};

@@ -59,6 +59,9 @@ impl Step {
 
 impl<T: Tables> Facts<'_, T> {
     /// Chooses what this member does with the packet. `route` has the next hop, if any member is left to ask.
+    ///
+    /// The first two cases exist only in a cluster with legacy (version 0.1) members. In the third, the packet came
+    /// with a record whose backend this member's plan lacks, so only another member can forward it.
     #[inline(always)]
     pub(super) fn step(&self, route: &Route) -> Step {
         if route.next.reason == HopReason::NewerRecord {
@@ -70,7 +73,8 @@ impl<T: Tables> Facts<'_, T> {
         } else if self.env.is_syn() {
             self.step_for_syn(route)
         } else if self.env.input.service.has_source && self.records.newest.awaits_answer() {
-            // Rule 14: another holder may have seen the answer.
+            // Rule 14: until the backend has sent its SYN-ACK, a record with source NAT passes only the SYN. Another
+            // holder may have seen that SYN-ACK.
             if route.next.is_some() { Step::HandOff } else { Step::Refuse }
         } else if self.records.newest.is_some() {
             self.step_for_known_flow(route)

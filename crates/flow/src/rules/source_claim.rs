@@ -1,4 +1,9 @@
-//! Rule 14: gives a source to a new connection with source NAT, and claims the source of any other record that is stored.
+//! Rule 14: keeps two connections with source NAT from using the same source on one backend.
+//!
+//! A *source* is the address and port that replace the client's. It follows from the flow's row and a small *source
+//! number*. The member that creates a record for a SYN chooses a free number. A member that stores an existing record
+//! *claims* that record's source: it enters the flow in its source index, which leads from a reply to the flow, unless
+//! another flow has precedence. docs/contributing/design/source-nat.md has the design.
 
 use super::apply_rule::Resolution;
 use super::packet_context::PacketContext;
@@ -9,7 +14,8 @@ use crate::packet::{Packet, PacketKind};
 use crate::source_nat::{Claim, MAX_POOL_SIZE, OCCUPIED, Precedence, SourceKey, number_of};
 use crate::{FlowEntry, FlowState};
 
-/// Whether [`claim_source`] must complete this decision before it is recorded.
+/// Whether [`claim_source`] must complete this decision before it is recorded: the service has source NAT, and the
+/// decision stores a record or forwards a SYN.
 #[inline(always)]
 pub const fn needs_claim(packet: &Packet, decision: &Decision) -> bool {
     let forwards_syn =
@@ -31,13 +37,14 @@ pub fn claim_source<T: SourceTables>(
     let resolution = Resolution::new(context, packet, arrival, tables);
     let (env, newest) = (&resolution.facts.env, &context.records.newest);
     if decision.action != Action::Insert {
-        // Replication has overtaken the SYN, but does not carry its sequence number.
+        // A SYN that stores nothing matters only if its replicated record has arrived first. That record lacks the
+        // SYN's sequence number, so it is stored again with the number.
         if context.step != Step::TakeOver || newest.source != Source::FlowTable || !newest.awaits_answer() {
             return false;
         }
         decision.insert(newest.entry);
     }
-    // The connection may be from before the service changed its method.
+    // A connection from before the service changed to source NAT has no source.
     let Some(backend) = tables.snat_backend(decision.entry.backend) else { return false };
     claim.source = SourceKey::new(backend, env.row_number(0) as u16, decision.source);
     if context.step == Step::Begin {
@@ -48,7 +55,8 @@ pub fn claim_source<T: SourceTables>(
         resolution.complete_hand_off(decision);
     } else if claim.look_up(tables) {
         if claim.key == decision.key {
-            // The answer may have overtaken a retransmitted SYN.
+            // This flow has the source already. If the backend's SYN-ACK has overtaken a retransmitted SYN, the record
+            // must stay answered.
             decision.entry.update = decision.entry.update.max(u32::from(!claim.entry.awaits_answer()));
         } else if keeps_source(&claim.entry, &decision.entry, env.is_syn()) {
             if env.is_syn() {
@@ -57,7 +65,8 @@ pub fn claim_source<T: SourceTables>(
             return false;
         }
     }
-    // A reused tuple counts as answered, but its backend may still refuse the SYN.
+    // The record keeps the SYN's sequence number, to recognize the backend's reply. The record of a reused tuple counts
+    // as answered from the start, but needs the number too, because the backend may refuse the SYN.
     let begins_handshake = context.step == Step::Begin && decision.entry.flow_state() == FlowState::HalfOpen;
     if env.is_syn() && (decision.entry.awaits_answer() || begins_handshake) {
         decision.entry.set_sequence(packet.tcp_sequence);
@@ -65,9 +74,11 @@ pub fn claim_source<T: SourceTables>(
     true
 }
 
-/// Whether the `holder` of a source keeps it against a `rival`.
+/// Whether `holder`, the record that has a source now, keeps it against `rival`, another flow's record with the same
+/// source.
 ///
-/// The SYN of the acting owner displaces a reset record, which the owner has evidently removed a moment earlier.
+/// A SYN always takes the source from a reset record. The acting owner has given that source to the SYN, so it must
+/// have removed its own copy of the reset record a moment earlier.
 #[inline(always)]
 fn keeps_source(holder: &FlowEntry, rival: &FlowEntry, is_syn: bool) -> bool {
     let is_displaced = is_syn && holder.flow_state() == FlowState::Reset;
@@ -121,7 +132,8 @@ fn allocate<T: SourceTables>(
     true
 }
 
-/// Sets the claim's number to the first one from `first` on that no other flow has. `size` is a power of two.
+/// Sets the claim's source number to the first one from `first` on that no other flow has, and returns false if there
+/// is none. `size` is the pool's size, a power of two. The search wraps around, and skips 0, which means no source.
 #[inline(always)]
 fn find_free<T: SourceTables>(
     claim: &mut Claim,

@@ -1,7 +1,15 @@
-//! Rule 15: decides on a backend's reply to a source address.
+//! Rule 15: finds the client of a backend's reply with source NAT.
 //!
-//! The reply takes the route of rule 2 to a member whose record is current. It never changes an answered record, because
-//! its tuple is easy to guess. The acting owner sees each FIN, RST and ICMP rejection, and notes or reports it.
+//! The backend replies to a *source*: the address and port that replaced the client's. Any member may receive that
+//! reply, but only the flow's record names the client. The source identifies the flow's row, so the reply is handed off
+//! as in rule 2 until it reaches a holder whose record is up to date.
+//!
+//! A record is *answered* once the backend has sent its SYN-ACK. A reply's tuple is easy to forge, so no reply ends or
+//! refreshes an answered record by itself. Each FIN, RST and ICMP rejection passes the acting owner, which stores a
+//! FIN's sequence number, and reports refusals and RSTs to its daemon.
+//!
+//! A *probe* is a SYN that the daemon sends from the source, to learn whether the server still has the connection.
+//! docs/contributing/design/source-nat.md has the design.
 
 use core::hint::black_box;
 
@@ -20,13 +28,14 @@ use crate::{BackendIndex, FlowEntry, FlowEventKind, FlowSeed, FlowState, MemberI
 /// The most data in a SYN that its answer may acknowledge (TCP Fast Open, RFC 7413).
 const MAX_SYN_DATA: u32 = 1 << 14;
 
-/// An ACK within this many bytes of a SYN's sequence number belongs to that SYN's connection. One in 4,096 of another
-/// connection's does too, and its SYN waits for the client's retransmission.
+/// An ACK that acknowledges at most this many bytes after a SYN is taken to belong to that SYN's connection. One in
+/// 4,096 ACKs of other connections matches by chance. The SYN is then not retried until the client retransmits it.
 const MAX_EARLY_DATA: u32 = 1 << 20;
 
 const SYN_ACK: u8 = tcp_flags::SYN | tcp_flags::ACK;
 
-/// Whether the decision has refused a packet that may be a reply to a source address.
+/// Whether the packet may be a reply to a source: an unfragmented TCP segment, or an ICMP error about one, that the
+/// decision has dropped because no service has its destination.
 #[inline(always)]
 pub const fn may_be_reply(packet: &Packet, decision: &Decision) -> bool {
     matches!(decision.verdict, Verdict::Drop(DropReason::NoService))
@@ -52,6 +61,7 @@ pub fn gather_reply<T: SourceTables>(
     claim.source = source;
     let PacketContext { input, records, holders, .. } = context;
     (records.newest.source, records.backend_unknown) = (Source::None, false);
+    // The source index leads to the flow's record, if this member has one.
     if claim.look_up(tables) && has_destination(claim, packet, tables) {
         decision.key = claim.key;
         if answers_probe(claim, packet, input.local.seed, tables) {
@@ -63,6 +73,8 @@ pub fn gather_reply<T: SourceTables>(
         } else if claim.entry.awaits_answer()
             && packet.tcp_flags() & (SYN_ACK | tcp_flags::RST) == tcp_flags::ACK
         {
+            // A bare ACK in reply to a SYN shows that the backend already has a socket for this source. The mark makes
+            // the next SYN use another source.
             decision.insert(FlowEntry { token: OCCUPIED, ..claim.entry });
         }
     }
@@ -71,14 +83,16 @@ pub fn gather_reply<T: SourceTables>(
     // A row's number is the low bits of its flows' hashes.
     input.hash = claim.source.row.into();
     holders.find(&Env { tables, packet, arrival, input }, records);
-    // Half-open records do not move with their row, so the holders may not know of this one.
+    // Half-open records are not transferred when a row gets new holders, so the holders may not know of this one. A
+    // member that is no holder therefore ignores its own when the reply comes directly from the backend.
     if claim.entry.flow_state() == FlowState::HalfOpen && !holders.is_holder && arrival.hops == 0 {
         (records.newest.source, records.own.source) = (Source::None, Source::None);
     }
     true
 }
 
-/// Whether the reply is sent to the flow's source. It is not if the service's pool has changed.
+/// Whether the reply's destination is the source of the flow in `claim`. The two differ if the service's source prefix
+/// has changed.
 #[inline(always)]
 fn has_destination<T: SourceTables>(claim: &Claim, packet: &Packet, tables: &T) -> bool {
     let ServiceMatch::Service(service) = tables.service(&claim.key) else { return false };
@@ -97,7 +111,8 @@ fn answers_probe<T: SourceTables>(claim: &Claim, packet: &Packet, seed: FlowSeed
             == probe_sequence(secret_hash(seed, tables.cookie(), &claim.key, claim.entry.created_at))
 }
 
-/// Keeps the answer from the client, and resets the socket that the probe has opened, if any.
+/// Reports to the daemon that the server no longer has the connection, and does not pass the probe's answer to the
+/// client. A SYN-ACK gets a RST, to close the socket that the probe has opened.
 #[inline(always)]
 const fn report_probe_answer(entry: &FlowEntry, packet: &Packet, decision: &mut Decision) {
     decision.entry = *entry;
@@ -107,8 +122,9 @@ const fn report_probe_answer(entry: &FlowEntry, packet: &Packet, decision: &mut 
     decision.end(verdict, Outcome::NatReply);
 }
 
-/// Whether the reply can belong to the record's connection. An unanswered record takes only the answer to its own SYN,
-/// and ICMP errors, which quote a packet that has just been forwarded.
+/// Whether the reply can belong to the record's connection. An unanswered record accepts only a SYN-ACK or RST that
+/// acknowledges its own SYN, and ICMP errors, which quote a packet that has just been forwarded. Any other record
+/// accepts every reply, except that a reset one accepts no SYN-ACK.
 #[inline(always)]
 const fn admits(entry: &FlowEntry, packet: &Packet) -> bool {
     let flags = packet.tcp_flags();
@@ -141,7 +157,8 @@ const fn may_end_connection(packet: &Packet) -> bool {
     packet.is_rejection || packet.tcp_flags() & (tcp_flags::FIN | tcp_flags::RST) != 0
 }
 
-/// Whether [`gather_reply`] has found that this member's unanswered SYN has met a socket.
+/// Whether [`gather_reply`] has found that the backend replied to this member's SYN with a bare ACK, and so already has
+/// a socket for the source.
 #[inline(always)]
 const fn meets_socket(decision: &Decision) -> bool {
     matches!(decision.action, Action::Insert) && decision.entry.has_syn_sequence()
@@ -158,8 +175,8 @@ pub fn resolve_reply<T: SourceTables>(
 ) {
     context.step = Step::None;
     context.route = Resolution::new(context, packet, arrival, tables).facts.route();
-    // If the socket is that of this very SYN, other members have completed the handshake. This one then abstains, so that
-    // no member resets the server or repeats the SYN.
+    // If the backend's socket belongs to this very SYN, the handshake has completed through other members. This member
+    // then acts as if it had no lease, so that no member resets the server or repeats the SYN.
     if meets_socket(decision)
         && packet.tcp_acknowledgment.wrapping_sub(decision.entry.sequence()) <= MAX_EARLY_DATA
     {
@@ -173,7 +190,11 @@ pub fn resolve_reply<T: SourceTables>(
 }
 
 impl<T: SourceTables> Resolution<'_, T> {
-    /// At the acting owner, notes or reports what the reply says about the server's socket.
+    /// Lets the acting owner learn from the reply what has happened to the server's socket. Other members do nothing.
+    ///
+    /// Three cases raise an event for the daemon: the source is occupied by another socket, the server refuses the SYN,
+    /// or it sends a RST. A refusal is also withheld from the client, so that the daemon can try another backend. A FIN
+    /// raises no event. The record only stores the number with which the client will acknowledge it.
     #[inline(always)]
     fn observe_reply(&self, decision: &mut Decision) {
         let (env, newest) = (&self.facts.env, &self.facts.records.newest);
@@ -197,7 +218,8 @@ impl<T: SourceTables> Resolution<'_, T> {
             || newest.awaits_answer()
             || newest.entry.flow_state() == FlowState::Reset
         {
-            // An ICMP error ends no open connection (RFC 5927 §5.2), and the other records have none.
+            // Nothing to do: an ICMP error must not end an open connection (RFC 5927 §5.2), and an unanswered or reset
+            // record has no open connection to end.
         } else if env.packet.tcp_flags() & tcp_flags::RST != 0 {
             decision.entry.set_sequence(env.packet.tcp_sequence);
             decision.event = Some(FlowEventKind::ServerReset);
@@ -207,6 +229,8 @@ impl<T: SourceTables> Resolution<'_, T> {
         }
     }
 
+    /// Sends the reply to the client or hands it off. If no member has its record, drops it or resets the server. A
+    /// SYN-ACK also marks this member's half-open record as answered.
     #[inline(always)]
     fn apply_to_reply(&self, decision: &mut Decision) {
         let (env, holders, newest) = (&self.facts.env, self.facts.holders, &self.facts.records.newest);
@@ -217,13 +241,15 @@ impl<T: SourceTables> Resolution<'_, T> {
         if is_answer && (newest.awaits_answer() || newest.entry.has_syn_sequence()) {
             decision.insert(FlowEntry { update: 1, token: 0, requester: MemberId(0), ..newest.entry });
         }
-        // The hand-off does not carry the client's tuple, so it names the last member that could translate the reply.
+        // A hand-off cannot carry the client's tuple. It names the last member on the path that had the record instead,
+        // so that the reply can return there if no later member has one.
         let fallback = match env.arrival.bypassed {
             Some(id) if env.arrival.known => env.tables.slot_of(id),
             _ => MemberSlot::NONE,
         };
         let is_for_owner = env.tables.follows_servers() && !self.facts.is_acting_owner();
-        // An acting owner that did not know the answer may have sent the SYN again from another source.
+        // The SYN-ACK has passed the acting owner, which had no record for it. That owner may have repeated the SYN
+        // from another source, so the client must not get this SYN-ACK.
         let is_outdated = is_answer
             && is_for_owner
             && !holders.in_handover
@@ -233,6 +259,7 @@ impl<T: SourceTables> Resolution<'_, T> {
         if is_outdated {
             return decision.refuse(DropReason::NoService);
         }
+        // Even an up-to-date holder hands off a reply that the other holder or the acting owner must see.
         let goes_on = is_answer || is_for_owner && may_end_connection(env.packet);
         let is_current = holders.is_holder && self.route.has_authority && !newest.is_stale() && !goes_on;
         let is_last = !self.route.next.is_some() || env.is_local(fallback);

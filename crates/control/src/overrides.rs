@@ -212,14 +212,16 @@ impl Overrides {
         }
     }
 
-    /// Stores a request as its subject's record, unless that would displace an override that is in use.
+    /// Stores a request as its subject's record, and evicts the least needed records if there are then too many (see
+    /// `limit`). Does nothing if the table is so full that an override in use would have to be evicted.
     fn insert(&mut self, now: Instant, version: Version, request: OverrideRequest) {
         if !self.has_room_for(now, std::slice::from_ref(&request)) {
             return;
         }
         let OverrideRequest { subject, value, author, lasts, deadline } = request;
         let after = |time: Duration| now + time.min(MAX_DURATION);
-        // A drain remembers the weight that it replaces, so that the weight can return afterwards.
+        // A drain remembers the weight that it replaces, so that the weight can return afterwards. An inactive record
+        // counts too if it remembers a weight: it is an expired drain whose weight has not been restored yet.
         let before = self.records.get(&subject).filter(|set| set.is_active(now) || set.replaced.is_some());
         let replaced = before.filter(|_| value == OverrideValue::Drain).and_then(|set| set.weight(now));
         let record = Override {

@@ -13,7 +13,7 @@ use phalanx_forwarder::engine::entry::with_report_delay;
 use super::Control;
 use crate::planner::Planner;
 
-/// The resolution of the deadlines.
+/// The resolution of the deadlines. In this module, a *slot* is a time interval of this length, and not a hash slot.
 const SLOT: Duration = Duration::from_millis(100);
 
 /// Time allowed for the packets that normally follow a FIN, so that they do not make a removal fail.
@@ -23,13 +23,14 @@ const LAST_PACKETS: Duration = Duration::from_millis(500);
 /// retransmit its FIN, which must reach the same backend.
 const MIN_SILENCE: Duration = Duration::from_millis(500);
 
-/// A flow that holds its source for a missing member is looked at again after this many slots.
+/// If a flow's source must stay reserved for a missing member, its removal is postponed by this many slots at a time.
 const HELD_SLOTS: u64 = 10;
 
 /// The most flows that are removed in one turn, which takes about 10 ms.
 const REMOVAL_BATCH: usize = 16_384;
 
-/// The most entries, 80 bytes each. Only clients that keep reusing their tuples fill the queue before the flow table.
+/// The most flows in the queue, at 80 bytes each. A tuple that is reused is queued once for each connection, so only
+/// such clients can fill the queue before the flow table is full.
 const MAX_QUEUED: usize = 1 << 21;
 
 /// The longest idle time that a record can have.
@@ -40,11 +41,13 @@ const MAX_IDLE: Duration = Duration::from_millis(u32::MAX as u64);
 pub(super) struct EndedFlows {
     /// The time of slot 0.
     epoch: Option<Instant>,
+    /// The flows that may be removed early, if the flow table is nearly full.
     evictable: Deadlines,
     /// The flows that keep their records for the whole linger time. Eviction never has to step over them.
     needed: Deadlines,
-    /// The last turn left flows that are due.
+    /// The last turn reached [`REMOVAL_BATCH`], so more flows may be due.
     pub(super) is_late: bool,
+    /// The number of flows that were removed early to make room.
     pub(super) evicted: u64,
 }
 
@@ -135,7 +138,8 @@ impl EndedFlows {
 }
 
 impl Control {
-    /// Removes the flows whose linger time is over.
+    /// Removes a batch of the flows whose linger time is over. A flow whose source must stay reserved for a missing
+    /// member is queued again instead.
     pub(super) fn expire_ended_flows(&mut self, now: Instant) {
         let current = self.ended.slot_of(now, Duration::ZERO);
         let is_held = |(_, flow): &mut (u64, Ended)| {
@@ -155,7 +159,8 @@ impl Control {
         self.remove_ended(now, current, &due);
     }
 
-    /// Removes the ended flows that would expire first, until the flow table has room again.
+    /// Removes the ended flows that would expire first, until the flow table has room again or the turn's limit is
+    /// reached. Skips the flows that have only just ended, and those that would break without their record.
     pub(super) fn evict_ended_flows(&mut self, now: Instant) {
         let mut excess = if self.ended.evictable.len > 0 { self.forwarder.excess() } else { 0 };
         let current = self.ended.slot_of(now, Duration::ZERO);
@@ -176,15 +181,16 @@ impl Control {
         }
     }
 
-    /// The flow's idle time in the slot `current`, if it has had no packet since [`LAST_PACKETS`] after it was queued.
+    /// The idle time that the flow has in the slot `current`, assuming that no packet came later than [`LAST_PACKETS`]
+    /// after it was queued. The forwarder removes the record only if it has really been idle for that long.
     fn silence(&self, current: u64, (slot, flow): &(u64, Ended)) -> Duration {
         let early_by = SLOT.saturating_mul(u32::try_from(slot.saturating_sub(current)).unwrap_or(u32::MAX));
         let lifetime = lifetime(&self.planner, &flow.key, flow.state).unwrap_or(Duration::MAX);
         lifetime.saturating_sub(early_by).min(MAX_IDLE)
     }
 
-    /// Removes the flows that have had no packet since they were queued, and queues the others again. Returns the
-    /// number removed.
+    /// Removes the flows that have had no packet since they were queued, and tells the replicator of the replicated
+    /// ones. A closing flow that has had packets is queued again. Returns the number removed.
     fn remove_ended(&mut self, now: Instant, current: u64, flows: &[(u64, Ended)]) -> usize {
         if flows.is_empty() {
             return 0;
@@ -198,8 +204,9 @@ impl Control {
             if !is_removed {
                 let is_same =
                     |record: &Record| (record.created_at, record.update) == (flow.created_at, flow.update);
-                // Packets have followed the last ones of a normal close, so the connection is only half closed. A reset
-                // record has nearly always given way to its tuple's next connection, and is otherwise left to the scan.
+                // A closing flow with later packets is only half closed, so it needs its record. If a reset record was
+                // not removed, the tuple's next connection has nearly always replaced it. Otherwise the forwarder's own
+                // scan will expire it.
                 if flow.state == FlowState::Closing
                     && let Some(record) = self.forwarder.get(&flow.key).filter(is_same)
                     && let Some(slot) = self.ended.deadline(now, &self.planner, &record)

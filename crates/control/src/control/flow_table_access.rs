@@ -1,4 +1,7 @@
-//! The replicator's access to the flow table.
+//! Stores and removes records for the replicator, and keeps the rest of the member consistent with them.
+//!
+//! The replicator knows only records and peers. But a record from a peer can also need a new forwarding plan, a
+//! deadline for its removal, or a line in the connection log.
 //!
 //! A record's backend is added to the forwarding plan, if it is new, before the record is stored. If this member is
 //! neither owner nor backup of the flow, the record is marked stale (not kept up to date) and dropped later.
@@ -78,27 +81,28 @@ pub(super) fn install(forwarder: &dyn Forwarder, planner: &Planner, events: &mut
 }
 
 impl OwnFlows<'_> {
-    /// Notes flow activity and returns the forwarder.
+    /// Returns the forwarder for a change of its flows, and notes the time of that change.
     fn change(&mut self) -> &dyn Forwarder {
         *self.last_activity = Some(self.now);
         self.forwarder
     }
 
-    /// Makes the flow table's current record of an active flow dormant, and returns the new version.
+    /// Makes the flow table's current record of an active flow dormant, and returns the new version. Returns `None` if
+    /// the flow is not active, or the flow table refuses the new version.
     pub(super) fn set_dormant(&mut self, current: &Record) -> Option<Record> {
         let flags = current.flags.with(FlowFlags::LOCAL, false).with(FlowFlags::DORMANT, true);
         let dormant = Record { flags, update: current.update.wrapping_add(1), ..*current };
         if !current.is_active() || self.upsert(&[dormant]) != [Upserted::Applied] {
             return None;
         }
-        // The upsert has cleared the flag, although no other member has confirmed the record.
+        // The upsert has cleared the stale flag, although no other member has confirmed the record.
         if current.flags.has(FlowFlags::STALE) {
             self.forwarder.set_stale(&[current.key], true);
         }
         Some(dormant)
     }
 
-    /// Adds the backends of these records to the forwarding plan.
+    /// Adds the backends of these records to the forwarding plan, and installs the plan if any of them is new.
     fn register(&mut self, records: &[Record]) {
         let mut is_new = false;
         for record in records {
@@ -109,9 +113,11 @@ impl OwnFlows<'_> {
         }
     }
 
-    /// Marks received records as stale unless we are their owner or backup in the current or pending row table.
-    /// Postpones the removal of records that no table at all assigns to us. A previous table does not keep a record up
-    /// to date, because members that update the flow may not know that table, especially one that has just started.
+    /// Marks received records as stale unless this member is their owner or backup in the current or pending row table.
+    /// Being a holder in a previous table is not enough: a member that updates the flow may not know that table,
+    /// especially if it has just started, and would not send the update here.
+    ///
+    /// If no table at all assigns a record to this member, also postpones the sweep that would drop the record.
     fn mark_unheld(&mut self, records: &[Record]) {
         let mut stale = Vec::new();
         let mut has_orphans = false;
@@ -129,8 +135,8 @@ impl OwnFlows<'_> {
         }
     }
 
-    /// Removes a stale record of a flow of which we are no longer owner or backup, if `is_over` accepts it. It could
-    /// otherwise override the cache update that has just arrived.
+    /// Removes the flow's record if it is stale, this member is no longer its owner or backup, and `is_over` returns
+    /// true for it. That record could otherwise take precedence over the cache update that has just arrived.
     fn remove_stale(&self, key: &FlowKey, is_over: impl FnOnce(&Record) -> bool) {
         if let Some(stale) = self.forwarder.get(key)
             && stale.flags.has(FlowFlags::STALE)
@@ -167,6 +173,7 @@ impl Flows for OwnFlows<'_> {
 
     fn upsert(&mut self, records: &[Record]) -> Vec<Upserted> {
         let mut answers = self.change().upsert(records);
+        // The forwarder refuses a record whose backend its plan lacks, so add the backends and try again.
         if answers.contains(&Upserted::UnknownBackend) {
             self.register(records);
             let second = self.forwarder.upsert(records);
@@ -178,7 +185,8 @@ impl Flows for OwnFlows<'_> {
                 .map(|(second, first)| if is_unknown(&first) { second } else { first })
                 .collect();
         }
-        // The sender of an older record may have seen a later packet.
+        // A record that is older than ours is not stored, but its sender may have seen a later packet, so its idle time
+        // still counts.
         let stale = answers.iter().zip(records).filter(|(answer, _)| **answer == Upserted::Stale);
         let seen: Vec<(FlowKey, u32)> = stale.map(|(_, record)| (record.key, record.idle_ms)).collect();
         if !seen.is_empty() {

@@ -1,5 +1,10 @@
-//! Scans the flow table in the background for the services that balance by load, or have `affinity_timeout` or
-//! source NAT.
+//! One background scan of the flow table for the three features that depend on which flows exist:
+//!
+//! - Least connections counts each backend's connections, to choose the *picks*: the backends for the next SYNs.
+//! - `affinity_timeout` renews the *pins*, which keep a hash slot on its backend while flows use it.
+//! - Source NAT counts the sources (addresses and ports) that each backend has in use.
+//!
+//! The scan works in only some of the scheduler's turns, so that it takes little CPU time.
 
 use std::time::{Duration, Instant};
 
@@ -90,12 +95,17 @@ impl Scan for LoadScan {
         self.pinned.expire_if_due(context.now, context.planner);
     }
 
+    /// Updates the picks and pins in each of this scan's own turns, whether or not it has read a slice: looks for
+    /// stalled backends, refills the forwarder's picks, sends new pins to the peers and applies them, and ends the
+    /// picks that a service had only for a rebalance.
     fn end_turn(&mut self, context: &mut Context<'_>) {
         if !self.has_turn {
             return;
         }
         self.picks.watch_handshakes(context);
         self.picks.write(context);
+        // Pins normally expire at the end of a scan, which shows that no flow renews them. Once no service has pins or
+        // picks, there may be no further scan, so the leftover pins expire here.
         if !context.planner.needs_load_scan() {
             self.pinned.expire_if_due(context.now, context.planner);
         }

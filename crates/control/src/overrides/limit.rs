@@ -1,4 +1,7 @@
 //! Bounds the number of records, without ending an override that is in use.
+//!
+//! Members send all their records in each exchange, so the table must stay small. Expired and cleared records are
+//! evicted first, and then those of backends that no service has.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -30,7 +33,8 @@ impl Overrides {
         self.backends = Some(Arc::new(backends));
     }
 
-    /// Returns false if `requests` would displace an override that is in use.
+    /// Returns false if storing `requests` would exceed [`MAX_RECORDS`], even after evicting every record that is not
+    /// in use.
     pub fn has_room_for(&self, now: Instant, requests: &[OverrideRequest]) -> bool {
         let is_new = |request: &&OverrideRequest| {
             matches!(request.value, OverrideValue::Drain | OverrideValue::Weight(_))

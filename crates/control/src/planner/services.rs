@@ -1,4 +1,16 @@
-//! The services of a forwarding plan, with their current and previous slot tables (hash slot to backend).
+//! Builds each service's slot table (hash slot to backend), and keeps the earlier tables that lost flows may need.
+//!
+//! A member that is lost takes its unreplicated records with it. The others then find those flows' backends by hashing,
+//! which works only with the table that the lost member used. The terms for that:
+//!
+//! - The *last contact* is the time at which the missing member was last reachable.
+//! - A *young* flow is not replicated yet because of `cluster.replicate_after`. The *frozen* table is the one from the
+//!   last contact, kept for as long as such flows may stay silent.
+//! - A hash slot is *remapped* if its backend has just changed, or may differ on another member. Hashing could then
+//!   give the wrong backend, so the slot's new flows are replicated at the SYN.
+//!
+//! Two features depart from the hash: *pins* keep a slot on its backend for `affinity_timeout`, and *picks* are the
+//! backends that least connections has chosen for the next SYNs.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::net::IpAddr;
@@ -323,7 +335,8 @@ impl ServicePlan {
             || config.protocol == TCP && config.is_on_members && has_suspected_server()
     }
 
-    /// The service in the forwarder's format.
+    /// Converts the service to the forwarder's format, and chooses the slot table for its connections that have no
+    /// record. `suspects` has the addresses of the suspected members.
     fn to_plan(
         &self,
         all: &Services,
@@ -335,16 +348,25 @@ impl ServicePlan {
         // An unknown datagram usually starts a flow, which must not reach the server that was active earlier.
         let starts_on_active = config.has_one_active && config.protocol != TCP;
         let last_contact = all.last_contact.map(|(at, _)| at).filter(|_| !starts_on_active);
-        // `earlier` is the slot table for connections without a record. The first of these applies: the previous load
-        // balancer during a takeover, an empty table if any guess could be wrong, a lost site's table, the frozen
-        // table, and the table of the last contact.
+        // `earlier` is the slot table by which the forwarder guesses the backend of a connection without a record. The
+        // first case that applies wins:
+        // 1. During a takeover, the connection is the previous load balancer's, so all slots lead there.
+        // 2. If a suspected member may have chosen other backends, the table is empty. The segment is then dropped
+        //    instead of being sent to a wrong backend.
+        // 3. After the loss of a site, the table has the backends that the lost site preferred.
+        // 4. Later after a loss, the frozen table finds the lost member's young flows.
+        // 5. Just after a loss, the table from the last contact finds its unreplicated handshakes. This case is added
+        //    where `PlanService` is built.
+        // If none applies, the forwarder uses the current table.
         let no_guess = self.suspect_may_hash_differently(all, suspects).then(no_slots);
         let earlier = self.takeover.as_ref().or(no_guess.as_ref()).or(self.lost_slots.as_ref());
-        // The frozen table waits while a loss is recent, because the handshakes that the latest missing member could
-        // not replicate used the table of its last contact.
+        // Case 4 yields to case 5 while a loss is recent, because the frozen table may be from an earlier loss. It is
+        // also off while half-open records are being evicted, because those connections need the current table.
         let earlier =
             earlier.or_else(|| self.frozen_slots().filter(|_| !all.is_flooded && last_contact.is_none()));
         let has_picks = all.has_picks(self);
+        // The lower bound of the half-open timeout. In these three cases the hash cannot replace a handshake's expired
+        // record, so the record must last for as long as the server retransmits its SYN-ACK.
         let least_half_open = if self.takeover.is_some() || has_picks || config.source.is_some() {
             UNHASHED_HALF_OPEN
         } else {

@@ -170,7 +170,10 @@ fn better_vips(theirs: &Serves, outage: &Outage, query: &Query) -> BTreeSet<IpAd
     vips
 }
 
-/// Returns true if, of the services that `counts` selects, a peer serves everything that this member does, and more.
+/// Returns true if a peer is strictly better than this member for the services that `counts` selects: it serves all
+/// that this member serves, and at least one that this member cannot.
+///
+/// `theirs` is the peer's reply to `query`, and `outage` has the services that this member cannot serve.
 fn serves_more(
     theirs: &Serves,
     outage: &Outage,

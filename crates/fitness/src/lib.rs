@@ -1,5 +1,9 @@
 //! A member's judgement of its own fitness, sans-io: whether it is cut off, and whether it steps aside for a peer.
 //!
+//! Gossip does not notice a member that is alive but has lost its path to the backends or the clients. Each member
+//! therefore compares its *outage*, the services that it cannot serve, with its peers' reports. The result is its
+//! *verdict*.
+//!
 //! ```text
 //!   own observations ──► Evidence ──┐
 //!                           │       ├──► judge ──► Verdict ──► holds, resets, the weight, the routes, problems

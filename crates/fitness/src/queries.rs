@@ -1,4 +1,7 @@
 //! Decides which peers a member asks what they serve, and when.
+//!
+//! A member asks only while it has an *outage*, that is, services that it cannot serve. The replies show whether a peer
+//! could take its place.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Decides whether a running member may change to `owner_site = "local"`.
+//! Decides whether a running member may change to `owner_site = "local"`, with which each site forwards on its own.
 
 use phalanx_config::{Config, ServiceSpec};
 use phalanx_membership::{Release, View};

@@ -1,4 +1,6 @@
-//! Which backends keep their clients with `affinity_timeout`, and when a service has too many.
+//! Decides which backends keep their clients with `affinity_timeout`, and warns when a service has too many pins.
+//!
+//! A *pin* ties a hash slot, and so its clients, to one backend.
 
 use std::time::Instant;
 

@@ -1,4 +1,7 @@
 //! Which services `phalanx rebalance` accepts, and how it describes its plan.
+//!
+//! A rebalance evicts flows from overloaded backends, so that their clients reconnect to others. That is useless for a
+//! service whose clients would return to the same backend.
 
 use std::time::Duration;
 
@@ -87,7 +90,11 @@ pub fn length(order: &RebalanceOrder, plan: &Plan) -> Duration {
     Duration::from_secs(plan.evicts()) / order.rate.unwrap_or(RebalanceOrder::DEFAULT_RATE)
 }
 
-/// Describes a rebalance that begins with `plan`, or would. `remaining` flows wait for their eviction on `members`.
+/// Builds the operator's reply to `phalanx rebalance`: one sentence on the outcome, and each backend's share by `plan`.
+///
+/// `order` may start a rebalance, stop one, or be a dry run. For a start, `remaining` is the number of flows that
+/// `plan` evicts. Otherwise it is the number that a running rebalance has yet to evict, or 0 if none runs. `members`
+/// lists the members whose connections `plan` has counted.
 pub fn describe(
     order: &RebalanceOrder,
     protocol: Protocol,

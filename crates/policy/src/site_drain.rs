@@ -125,7 +125,8 @@ impl Actions<'_> {
         warnings
     }
 
-    /// Describes what clients would lose by the drain: the last site that owns connections, or the last route to a VIP.
+    /// Returns why draining `site` would cut clients off, or `None` if it is safe. It is unsafe if no other site could
+    /// own the connections, or if a VIP that has a route now would be left without one.
     fn risk_of_draining(&self, site: &str, vips: &Advertisements) -> Option<String> {
         let (now, overrides) = (self.now, self.exchange.overrides());
         // The members of a site that was just drained may not have gossiped that yet.

@@ -1,4 +1,5 @@
-//! What a member of another site replies, with `owner_site = "local"`. These types are sent as JSON.
+//! The replies to questions that only another site can answer, because with `owner_site = "local"` each site forwards
+//! on its own. These types are sent as JSON.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,5 @@
-//! When a backend with source NAT is running out of sources.
+//! Warns when a backend with source NAT is running out of *sources*, the addresses and ports that replace its clients'.
+//! A SYN that finds no free source is dropped.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Keeps a member that returns from isolation from giving out sources before it has merged.
+//! Keeps a member that returns from isolation from giving out sources (addresses and ports of source NAT) before it has
+//! merged with its peers.
 //!
 //! A router may use the member as soon as its link is back. A peer may then have the record of an ended connection for a
 //! source that looks free here, and would send the new client's data to that connection's client.

@@ -1,4 +1,7 @@
 //! Evicts single flows at a bounded rate, for `phalanx rebalance`.
+//!
+//! An evicted TCP connection is reset, so that its client reconnects to an emptier backend. The rate keeps all clients
+//! from reconnecting at once.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};

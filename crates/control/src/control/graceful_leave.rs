@@ -1,4 +1,6 @@
-//! Graceful leave.
+//! Lets a member leave without breaking connections: it stays until the new owners and backups have its records.
+//!
+//! The member is *unranked* once the row table no longer includes it.
 //!
 //! ```text
 //!  STAYING ─leave─► REQUESTED ─── unranked ───► HANDING OVER ─── handed over, or LEAVE_TIMEOUT ────────► READY ── LEAVE_GRACE ──► GONE

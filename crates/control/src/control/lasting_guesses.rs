@@ -1,4 +1,8 @@
-//! Makes the guesses for a lost member's young flows last (docs/contributing/design/decision.md, "Young flows").
+//! Keeps a lost member's young flows alive after their backends were guessed (docs/contributing/design/decision.md,
+//! "Young flows").
+//!
+//! A *young* flow was not replicated yet, so the other members guess its backend by the lost member's slot table, which
+//! they keep *frozen* for a while.
 //!
 //! A guess is recorded as half-open. A connection that sends only single packets, such as keep-alives, would lose that
 //! record each time, and break once the lost member's slot table no longer applies.

@@ -1,4 +1,7 @@
 //! Keeps the NAT reply entries of unconfigured backends for as long as flows use them, here or on another member.
+//!
+//! A member needs such an entry to translate a backend's replies, and open connections continue after their backend has
+//! left the configuration.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,7 @@
-//! Counts this member's connections by backend, and keeps the forwarder's lists of picks filled
+//! Balances by least connections, although the forwarder cannot compare backends for each SYN.
+//!
+//! The daemon counts this member's connections by backend, and writes the backends for the next SYNs into the forwarder
+//! in advance. Each entry of that list is a *pick*, and a new connection uses up one
 //! (docs/contributing/design/balance.md).
 
 use std::collections::{BTreeMap, HashMap, HashSet};

@@ -1,4 +1,7 @@
-//! Connects the [pins](crate::pins) to the flows that create them, to the peers and to the planner.
+//! Keeps clients on their backends when the backends change (`affinity_timeout`).
+//!
+//! A [pin](crate::pins) ties a hash slot to the backend of its flows. This module creates and renews pins from this
+//! member's flows, exchanges them with the peers, and has the planner lay them over the slot tables.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;

@@ -1,4 +1,5 @@
-//! Lets the caller have slot tables (hash slot to backend) computed elsewhere before it applies them.
+//! Lets the caller compute slot tables (hash slot to backend) on another thread before it applies them, so that a
+//! change of backends does not hold up the control task.
 
 use std::time::Instant;
 

@@ -1,5 +1,9 @@
 //! The daemon's part in source NAT (docs/contributing/design/source-nat.md).
 //!
+//! Each connection occupies a *source*, the address and port that replace its client's. The daemon retries failed SYNs,
+//! frees the sources of dead connections, and keeps a source from being reused while a missing member may still know
+//! it.
+//!
 //! Like a scan, each concern is a type that owns its state. It sees the member through a [`Context`], and changes records
 //! only through [`Action`](super::scans::Action)s.
 

@@ -1,4 +1,7 @@
-//! Releases the [young flows](phalanx_flow::FlowFlags::YOUNG) that the forwarder keeps to itself (`cluster.replicate_after`).
+//! Saves the replication of short connections, and replicates the others once they are `cluster.replicate_after` old.
+//!
+//! Until then a flow is [young](phalanx_flow::FlowFlags::YOUNG), and only its owner's forwarder has the record. To
+//! *release* the flow is to end that state.
 //!
 //! The forwarder reports a young flow once, at its handshake. That starts a timer, because a connection may fall silent
 //! at once. A flow that has ended when its timer expires costs nothing more.

@@ -1,4 +1,7 @@
-//! The planner's part in balancing by other means than the hash: picks and pins.
+//! Tracks where a service departs from its hash.
+//!
+//! A service with *picks* sends new connections to the backends that least connections has chosen. A *pin* keeps a hash
+//! slot on its backend for `affinity_timeout`, and is laid over the slot table.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

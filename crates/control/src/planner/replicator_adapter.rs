@@ -1,4 +1,6 @@
-//! Adapts row tables and their changes to the replicator's interface.
+//! Tells the replicator who holds each row, before and after a change of the row table.
+//!
+//! A transfer looks that up several times for each record, so the holders are copied into a compact table.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

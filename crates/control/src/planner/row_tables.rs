@@ -1,4 +1,7 @@
-//! The current, previous and pending row tables.
+//! Tracks which members hold each row, also while the membership changes.
+//!
+//! The *current* table applies now. The *pending* one is that of a planned change, whose records are sent ahead. The
+//! *previous* ones name the members that may still have records during a handover.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher as _;

@@ -1,4 +1,4 @@
-//! The control task: passes inputs to the parts that own the member's state, and their outputs on to each other.
+//! The control task: the one loop through which every input changes the member's state, so that changes never race.
 //!
 //! ```text
 //!   MembershipEvent ─┐                                        ┌─ Control, Backends ─► forwarder, next hops
@@ -7,8 +7,9 @@
 //!   Request ─────────┤                                        └─ EventLog, Monitors ─► log, problems, status
 //!   Finished ────────┘
 //! ```
-//! Each turn handles one kind of input, samples the drivers if that is due, puts in force what follows
-//! ([`ControlDriver::reconcile`]), and runs the core's timers. Views and frames go to the core at once.
+//! A *turn* is one pass of the loop. It handles one kind of input, samples the drivers if that is due, applies what
+//! follows from the inputs ([`ControlDriver::reconcile`]), and runs the core's timers. Views and frames go to the core
+//! at once.
 //!
 //! Decisions are in `reconcile`, in `policy` and in the core crates. Each part is a type in a module below this one, and none
 //! knows the driver. The modules in `driver` have the driver's methods for one kind of input or output each.
@@ -146,7 +147,10 @@ pub(super) struct ControlDriver {
 }
 
 impl ControlDriver {
-    /// Runs until the member has left or is refused.
+    /// Runs the control task's loop until the member has left the cluster, or the cluster has refused it.
+    ///
+    /// Each turn waits for an input or a timer and handles it, updates the status and the gossiped metadata if they are
+    /// due, and applies the resulting changes. It then runs the core's timers, and advances a graceful leave.
     pub(super) async fn run(mut self, mut inboxes: Inboxes, alarm: &Alarm) -> Ended {
         let mut ran_at = Instant::now();
         let mut status_at = ran_at;

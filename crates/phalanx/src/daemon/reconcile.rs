@@ -1,4 +1,7 @@
-//! Keeps what is in force on a member equal to what follows from its inputs (sans-io).
+//! Makes a member's running state follow its inputs, such as the file, the catalog, overrides and health (sans-io).
+//!
+//! The result must not depend on the order in which the inputs changed. The desired state is therefore derived from all
+//! of them, and compared with what is *in force*, which is what the drivers have applied so far.
 //!
 //! ```text
 //!   handlers ─► Inputs ─► derive ─► Desired ─► Reconciler::poll_change ─► Change ─► drivers

@@ -1,4 +1,5 @@
-//! Keeps the sources that a missing member knows from being used again.
+//! Keeps the sources (addresses and ports of source NAT) that a missing member knows from being used again. Such a
+//! source is *held*, which has nothing to do with a row's holders.
 //!
 //! That member may return and translate replies by its old records. If another client had such a source by then, the
 //! record's client would receive that client's data.

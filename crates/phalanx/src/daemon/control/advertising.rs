@@ -1,4 +1,7 @@
-//! Connects the [`Advertiser`] to the services, gossip and the peers.
+//! Keeps this member's advertisements in step with what it can serve, so that VIPs attract traffic only where it works.
+//!
+//! The [`Advertiser`] decides for each VIP. This module gives it the services, their health, the drains and the peers'
+//! offers, and tells the peers through gossip what this member advertises.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

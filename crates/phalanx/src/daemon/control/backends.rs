@@ -1,4 +1,5 @@
-//! Runs the health checks, and puts each selection of backends in force.
+//! Keeps new connections away from failed backends: runs the health checks, and applies each *selection*, the set of
+//! backends that take new connections.
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -1,4 +1,7 @@
 //! The members that this one has seen, including those that have failed or left.
+//!
+//! A member that is gone is no longer in the view, but messages still need its name and address, and operators need to
+//! see that it is missing.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;

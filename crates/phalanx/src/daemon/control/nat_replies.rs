@@ -1,4 +1,5 @@
-//! Drives the [`NatReplyExchange`].
+//! Fetches the peers' lists of NAT backends, because a backend's reply may reach a member that does not have that
+//! backend in its own configuration. [`NatReplyExchange`] decides which lists to fetch.
 
 use std::time::Instant;
 

@@ -1,4 +1,7 @@
-//! Stores the overrides that the [`OverrideExchange`] holds, and reports their changes to the operator.
+//! Makes overrides survive a restart, and shows the operator who has changed them.
+//!
+//! The [`OverrideExchange`] has the overrides in memory. This module writes them to the state directory, logs their
+//! changes, and warns when a reload leaves one without its backend or service.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

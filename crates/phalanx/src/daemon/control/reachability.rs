@@ -1,4 +1,9 @@
-//! Collects what this member observes for its [judgement](phalanx_fitness), and reports the verdict.
+//! Finds out whether this member can still serve, although it is alive.
+//!
+//! Gossip does not notice a member that has lost its path to the backends or the clients. This module collects the
+//! member's *outage*, the services that it cannot serve, for [`phalanx_fitness`] to compare with its peers. The
+//! resulting *verdict* says whether the member is cut off, and whether it leaves its flows or routes to a peer. The
+//! module also reports the verdict's problems to the operator.
 
 mod client_paths;
 mod contact;
@@ -99,8 +104,12 @@ impl Reachability {
         }
     }
 
-    /// Collects this member's outage and its contact with others, and renews the verdict. Returns the peers to ask what
-    /// they serve, if that is due.
+    /// Decides again whether this member is cut off, and whether it leaves its flows or some VIPs' routes to a peer.
+    /// Stores the result in `verdict`, logs its changes and reports its problems.
+    ///
+    /// A member cannot tell a dead backend from its own broken path, so it steps aside only for a peer that serves what
+    /// it cannot. `peers` has the replies to the last such query. Returns the next query and the peers to send it to,
+    /// if one is due.
     pub(super) fn judge(
         &mut self,
         now: Instant,
@@ -153,8 +162,10 @@ impl Reachability {
         has_changed
     }
 
-    /// Tells a peer which of the `asked` services this member serves. The peer cannot serve them, some because it does
-    /// not reach these `clients`.
+    /// Builds the reply to a peer that cannot serve the `asked` services, and wants to know whether this member can.
+    ///
+    /// `clients` lists the services for which the peer's fault is its path to the clients, each with such a client if
+    /// one is known. This member claims to serve one of those only if its own replies reach the clients.
     pub(super) fn serves(
         &mut self,
         observer: &Observer<'_>,

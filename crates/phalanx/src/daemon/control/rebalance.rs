@@ -1,4 +1,5 @@
-//! Begins what `phalanx rebalance` orders: the eviction of flows, or the release of pins.
+//! Begins what `phalanx rebalance` orders. It either evicts flows so that their clients reconnect to emptier backends,
+//! or releases the *pins* that keep clients on their backends with `affinity_timeout`.
 
 use std::sync::Arc;
 use std::time::Instant;

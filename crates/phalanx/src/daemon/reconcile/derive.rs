@@ -1,4 +1,4 @@
-//! Derives what should be in force from a member's inputs.
+//! Computes a member's desired state from its inputs, such as its services, their backends and its weight.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,4 +1,5 @@
-//! A selection of backends, with the inputs that it follows from.
+//! A *selection*: the backends that take new connections. It remembers the inputs that it was made from, so that the
+//! member can tell when it is outdated.
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -1,4 +1,5 @@
-//! The sources of a member's configuration, and the validation of a change to one of them.
+//! The sources of a member's configuration (the file, the catalog, Kubernetes and the peers' servers), and the
+//! validation of a change to one of them.
 
 use crate::daemon::policy::local_sites;
 use std::sync::Arc;

@@ -1,4 +1,7 @@
-//! Has the member judged by what its drivers observe, and puts the verdict in force.
+//! Makes this member step aside when it cannot serve.
+//!
+//! `Reachability::judge` decides whether the member is cut off, and whether a peer serves more. This module applies
+//! that verdict to the core, the backends, the member's weight and its routes, and sends the next query to the peers.
 
 use std::time::Instant;
 

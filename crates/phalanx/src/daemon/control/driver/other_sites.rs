@@ -1,4 +1,7 @@
-//! Passes the members of other sites to the parts that span the cluster. The core never learns of them.
+//! Keeps the cluster whole with `owner_site = "local"`, where each site forwards on its own.
+//!
+//! The core sees only this site's members, so that no WAN fault moves a flow. The catalog, the peer links, the votes on
+//! backends and the advertising span all sites, so this module gives them the other sites' members too.
 
 use std::sync::Arc;
 

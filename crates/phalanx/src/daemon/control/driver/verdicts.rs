@@ -1,4 +1,7 @@
-//! Passes the inputs and outputs of the [`Verdicts`].
+//! Carries out the member's decisions on its backends: which take new connections, and which are reset or drained.
+//!
+//! [`Verdicts`] takes those decisions, but does no I/O. This module tells it about the peers and the host's paths, and
+//! starts the health checks and the requests to peers that it asks for.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -15,7 +18,7 @@ use crate::daemon::control::inboxes::Finished;
 use crate::daemon::peer_rpc;
 
 impl ControlDriver {
-    /// Gives the verdicts an input, and carries out what follows.
+    /// Calls `input` on the [`Verdicts`], and then carries out all their pending outputs.
     pub(in crate::daemon::control) fn with_verdicts(
         &mut self,
         now: Instant,
@@ -60,7 +63,11 @@ impl ControlDriver {
         self.with_verdicts(Instant::now(), |verdicts, context| verdicts.handle_peers(context, peers));
     }
 
-    /// Runs the verdicts' timers, with the host's latest next hops.
+    /// Does the periodic work on the backends.
+    ///
+    /// Tells the [`Verdicts`] which addresses this host cannot reach, and for which VIPs of the members' own servers a
+    /// router answers. They then run their timers, which can change the backends in use, or reset or drain one.
+    /// Finally, reports the resulting events and problems to the operator.
     pub(in crate::daemon::control) fn tick_verdicts(&mut self, now: Instant) {
         let mut paths = Paths::default();
         for destination in self.next_hops.unreachable() {

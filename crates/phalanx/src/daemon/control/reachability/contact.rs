@@ -1,4 +1,6 @@
 //! Observes what this member hears from outside the cluster.
+//!
+//! A member that has lost its peers needs such signs of life to tell whether they have failed, or it is cut off itself.
 
 use phalanx_fitness::{Contact, Silences};
 use phalanx_netlink::Netlink;

@@ -15,7 +15,8 @@ const SHORTEST_IPV4: u8 = 8;
 const SHORTEST_IPV6: u8 = 16;
 
 impl Actions<'_> {
-    /// Returns the overrides for `phalanx block`, and its result.
+    /// Validates `phalanx block`, and returns the override to set and the reply for the operator. Refuses a block that
+    /// exceeds the limit, or that looks like a mistake and is not forced.
     pub fn prepare_block(&self, order: &BlockOrder) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         let prefix = prefix(order)?;
         let lasts = validated_duration(order.for_ms, "for_ms")?;
@@ -68,7 +69,8 @@ impl Actions<'_> {
         Ok((vec![request], Done { done, warnings: warnings.collect(), ..Done::default() }))
     }
 
-    /// Returns the overrides for `phalanx unblock`, and its result.
+    /// Validates `phalanx unblock`, and returns the overrides that clear the block and the reply for the operator. The
+    /// reply warns of other blocks and `denied_sources` that still cover the clients.
     pub fn prepare_unblock(&self, order: &BlockOrder) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         refuse_if(
             order.for_ms.is_some(),

@@ -171,6 +171,8 @@ impl Flows for OwnFlows<'_> {
         self.set_dormant(&current)
     }
 
+    /// Stores the records that are newer than this member's, and returns a result for each. Also updates what depends
+    /// on them: the forwarding plan, the stale marks, the queue of ended flows, source NAT and the connection log.
     fn upsert(&mut self, records: &[Record]) -> Vec<Upserted> {
         let mut answers = self.change().upsert(records);
         // The forwarder refuses a record whose backend its plan lacks, so add the backends and try again.

@@ -53,6 +53,8 @@ impl LoadScan {
 }
 
 impl Scan for LoadScan {
+    /// Takes a turn every [`BUSY_TURN`] or [`IDLE_TURN`], and in it continues the scan, or begins one if a service
+    /// needs that and one is due.
     fn schedule(&mut self, context: &mut Context<'_>) -> Step {
         let now = context.now;
         let is_busy = self.is_scanning

@@ -233,6 +233,8 @@ impl Control {
         }
     }
 
+    /// Makes a change that a scan or a part of source NAT has asked for. They cannot make it themselves, because it
+    /// needs other parts of the [`Control`].
     fn carry_out(&mut self, now: Instant, action: Action) {
         match action {
             Action::Install => self.install(),

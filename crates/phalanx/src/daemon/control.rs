@@ -383,7 +383,9 @@ impl ControlDriver {
         self.advertising.return_after_drain(now, self.state.desired(), &self.state.inputs.view);
     }
 
-    /// Counts the flows, looks for problems, and ends what has expired.
+    /// Does the slower periodic work: counts the flows for gossip, reports and forgets lost members, stores the
+    /// checkpoint, looks for problems, and ends expired overrides and needless ejections. Also begins a leave if the
+    /// host has gained a better address for this member.
     fn handle_metadata_tick(&mut self, now: Instant) {
         let counters = self.forwarder.counters();
         let unprotected = self.core.replicator().unprotected() as u64;

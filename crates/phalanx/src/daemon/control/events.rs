@@ -159,6 +159,8 @@ impl EventLog {
         tracing::info!(member = %id, name = Self::name_field(id), address = known_members.address_of(id).map(display), rejoined, "member up");
     }
 
+    /// Reports that a member has left, restarted or failed. A failure also notes whether this host had a route to its
+    /// peers, because without one this member may be the one at fault.
     fn handle_member_down(&mut self, id: MemberId, reason: DownReason, known_members: &KnownMembers) {
         let (name, address) = (known_members.name_of(id), known_members.address_of(id).map(display));
         match reason {
@@ -397,6 +399,7 @@ impl EventLog {
         }
     }
 
+    /// Logs and counts the replicator's transfers, and warns of a peer that refuses records.
     fn handle_replication(&mut self, event: &ReplicationEvent) {
         match event {
             ReplicationEvent::AllDone => tracing::debug!("all flow transfers complete"),

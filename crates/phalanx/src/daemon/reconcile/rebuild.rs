@@ -121,7 +121,8 @@ impl Reconciler {
         Some(Arc::clone(&prepared.target.selection))
     }
 
-    /// Begins the next rebuild, if one is needed and none is running.
+    /// Begins the next rebuild, if none is running and one is needed: for a queued reload, for new servers of the
+    /// peers, or because the selected backends are outdated. An invalid reload is refused here, and changes nothing.
     pub(super) fn begin_rebuild(&mut self, now: Instant, verdicts: &Verdicts) -> Option<Change> {
         if self.rebuilds.running.is_some() {
             return None;

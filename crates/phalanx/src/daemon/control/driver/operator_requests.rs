@@ -22,6 +22,7 @@ use crate::daemon::reconcile::NewSource;
 use crate::daemon::status::Rehearsal;
 
 impl ControlDriver {
+    /// Carries out a request, or queues it if it changes the configuration.
     pub(in crate::daemon::control) fn handle_request(&mut self, request: Request) {
         match request {
             Request::Reload(config, reply) => self.state.queue_reload(NewSource::File(config), reply),

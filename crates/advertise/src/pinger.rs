@@ -4,7 +4,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Instant;
 
-use phalanx_fitness::prober::{Pace, Prober, Round, PingPath};
+use phalanx_fitness::prober::{Pace, PingPath, Prober, Round};
 use phalanx_netlink::{EthernetSocket, Family, Mac};
 
 use crate::Ping;

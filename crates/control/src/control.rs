@@ -500,11 +500,13 @@ impl Control {
         // A missing member may have flows that it has not replicated. They can be recovered only by hashing over the
         // backends that it used, so the planner keeps those slot tables for a while.
         if has_lost_members || !suspects_now.is_empty() {
-            let has_new_missing = !suspects_now.is_subset(&suspects_before) || has_lost_members && suspects_before.is_empty();
+            let has_new_missing =
+                !suspects_now.is_subset(&suspects_before) || has_lost_members && suspects_before.is_empty();
             let agree = |id: &MemberId| {
                 view.get(*id).is_some_and(|missing| missing.metadata.backends == self.backends.0)
             };
-            let agreed = self.backends.1.filter(|_| !suspects_now.is_empty() && suspects_now.iter().all(agree));
+            let agreed =
+                self.backends.1.filter(|_| !suspects_now.is_empty() && suspects_now.iter().all(agree));
             self.planner.note_missing(now, has_new_missing, agreed);
             self.planner.note_lost_site(&before, &view);
             // The missing member may have had young flows. Members have different values of `replicate_after` while an

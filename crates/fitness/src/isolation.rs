@@ -81,7 +81,11 @@ pub(crate) struct SilentPeriod {
 }
 
 /// Begins, continues or ends the period of silence. `last` is the previous result.
-pub(crate) fn track_silence(now: Instant, contact: &Contact, last: Option<SilentPeriod>) -> Option<SilentPeriod> {
+pub(crate) fn track_silence(
+    now: Instant,
+    contact: &Contact,
+    last: Option<SilentPeriod>,
+) -> Option<SilentPeriod> {
     let silences = contact.silences;
     if silences == Silences::default() {
         return None;

@@ -143,7 +143,8 @@ impl<K: Copy + Ord> Prober<K> {
             let mut test = before.remove(&key).unwrap_or_default();
             let result = test.result;
             test.judge(now, path);
-            round.has_news |= test.result != result || path.is_urgent && test.streak.losses == LOSSES_TO_DOUBT;
+            round.has_news |=
+                test.result != result || path.is_urgent && test.streak.losses == LOSSES_TO_DOUBT;
             if result == VipPings::Passing && test.result != result {
                 round.stopped.push(key);
             }

@@ -80,7 +80,8 @@ impl Actions<'_> {
             });
         }
         let warnings = subjects.iter().filter_map(|subject| self.warn_of_return(subject)).collect();
-        let requests = subjects.into_iter().filter_map(|subject| self.undrain_request(order, subject)).collect();
+        let requests =
+            subjects.into_iter().filter_map(|subject| self.undrain_request(order, subject)).collect();
         Ok((requests, Done { done: results.join("; "), warnings, ..Done::default() }))
     }
 

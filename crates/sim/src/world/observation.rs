@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
-use phalanx_fitness::prober::{Pace, Prober, PingPath};
+use phalanx_fitness::prober::{Pace, PingPath, Prober};
 use phalanx_fitness::router_watch::RouterWatch;
 use phalanx_fitness::routers::{RouterPath, RouterState, RouterTest, SitePings, working_gateway};
 use phalanx_fitness::{Contact, Silences};

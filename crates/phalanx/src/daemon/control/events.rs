@@ -95,7 +95,12 @@ impl EventLog {
 
     /// Reports a membership event, which `known_members` has already handled. `was_lost` is true if the event's member
     /// was listed as lost until now.
-    pub(super) fn handle_member_event(&mut self, event: MemberEvent, was_lost: bool, known_members: &KnownMembers) {
+    pub(super) fn handle_member_event(
+        &mut self,
+        event: MemberEvent,
+        was_lost: bool,
+        known_members: &KnownMembers,
+    ) {
         match event {
             // Most of these clear before an operator could react. `Monitors::check_view` reports those that persist.
             MemberEvent::Warning(
@@ -136,7 +141,13 @@ impl EventLog {
 
     /// Adds a change of the view to the history, unless this host has no route to its peers. Its view then keeps
     /// changing, and says nothing about them.
-    fn add_view_change(&self, known_members: &KnownMembers, subject: Subject, level: ChangeLevel, text: &str) {
+    fn add_view_change(
+        &self,
+        known_members: &KnownMembers,
+        subject: Subject,
+        level: ChangeLevel,
+        text: &str,
+    ) {
         if !known_members.lacks_route_to_peers() {
             self.problems.history().add(EventKind::Member, level, subject, text);
         }
@@ -155,7 +166,12 @@ impl EventLog {
     fn handle_member_up(&mut self, id: MemberId, rejoined: bool, known_members: &KnownMembers) {
         let name = known_members.name_of(id);
         self.report_lost(Instant::now(), known_members);
-        self.add_about(known_members, id, Info, &format!("{name} is up{}", if rejoined { " again" } else { "" }));
+        self.add_about(
+            known_members,
+            id,
+            Info,
+            &format!("{name} is up{}", if rejoined { " again" } else { "" }),
+        );
         tracing::info!(member = %id, name = Self::name_field(id), address = known_members.address_of(id).map(display), rejoined, "member up");
     }
 
@@ -203,7 +219,8 @@ impl EventLog {
         let down = |id: MemberId| {
             let name = known_members.name_of(id);
             // Another site cannot tell a failure from a cut. All sites use one sentence, so that it is listed once.
-            let detail = match known_members.site_of(id).filter(|_| !known_members.remote_sites().is_empty()) {
+            let detail = match known_members.site_of(id).filter(|_| !known_members.remote_sites().is_empty())
+            {
                 Some(site) => format!(
                     "{name} at site {site} is down or unreachable; check its host, its daemon and the WAN"
                 ),
@@ -267,7 +284,12 @@ impl EventLog {
     }
 
     /// Reports that a lost member is no longer listed. Without a `reason`, an operator has asked for that.
-    pub(super) fn handle_forgotten(&mut self, id: MemberId, reason: Option<Forgotten>, known_members: &KnownMembers) {
+    pub(super) fn handle_forgotten(
+        &mut self,
+        id: MemberId,
+        reason: Option<Forgotten>,
+        known_members: &KnownMembers,
+    ) {
         let why = match reason {
             None => {
                 tracing::info!(member = %id, "member forgotten; no longer listed");
@@ -292,7 +314,12 @@ impl EventLog {
     }
 
     /// Logs and counts an event of the control core, and reports the problems that it shows.
-    pub(super) fn handle_core_event(&mut self, event: &ControlEvent, view: &View, known_members: &KnownMembers) {
+    pub(super) fn handle_core_event(
+        &mut self,
+        event: &ControlEvent,
+        view: &View,
+        known_members: &KnownMembers,
+    ) {
         match event {
             ControlEvent::Installed(_) => self.plan_reporter.report(Instant::now(), []),
             ControlEvent::NotInstalled(error) => {

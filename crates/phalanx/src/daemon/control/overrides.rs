@@ -284,7 +284,9 @@ impl Confirmation {
         let others = view.members.iter().filter(|member| member.id != local);
         Self(
             others
-                .map(|member| (member.id, (known_members.name_of(member.id), member.metadata.version.clone())))
+                .map(|member| {
+                    (member.id, (known_members.name_of(member.id), member.metadata.version.clone()))
+                })
                 .collect(),
         )
     }

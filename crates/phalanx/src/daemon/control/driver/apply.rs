@@ -186,8 +186,14 @@ impl ControlDriver {
             self.reachability.yielded_vips(),
         ));
         let offers = advertiser.current();
-        let reports =
-            self.servers.update_from_offers(now, file, services, self.core.view(), &offers, &mut inputs.offered_servers);
+        let reports = self.servers.update_from_offers(
+            now,
+            file,
+            services,
+            self.core.view(),
+            &offers,
+            &mut inputs.offered_servers,
+        );
         self.advertising.read_own_state(now, &offers, &mut inputs.own);
         if let Some(reports) = reports {
             self.with_verdicts(now, |verdicts, _| verdicts.handle_reports(SystemTime::now(), reports));

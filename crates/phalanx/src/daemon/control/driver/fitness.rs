@@ -60,7 +60,8 @@ impl ControlDriver {
             advertisements: &self.shared.advertiser.current(),
             forwarder: &*self.forwarder,
             bypass: self.forwarder.bypass(),
-            lacks_route_to_peers: self.core.observed().misses_members && self.known_members.lacks_route_to_peers(),
+            lacks_route_to_peers: self.core.observed().misses_members
+                && self.known_members.lacks_route_to_peers(),
         };
         read(&mut self.reachability, &observer)
     }

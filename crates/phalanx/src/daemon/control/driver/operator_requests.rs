@@ -87,7 +87,8 @@ impl ControlDriver {
             },
             Action::Forget(order) => {
                 let id = MemberId(order.member);
-                return match Forgetting::of(id, &self.state.file().member, &self.cluster, &self.known_members) {
+                return match Forgetting::of(id, &self.state.file().member, &self.cluster, &self.known_members)
+                {
                     Ok(forgetting) => {
                         forgetting.tell_peers(self.forget(id), self.links.peers().clone(), reply)
                     }

@@ -59,7 +59,8 @@ impl ControlDriver {
 
     /// Tells the verdicts who the members are. `view` has those that share this member's row table.
     pub(in crate::daemon::control) fn update_peers(&mut self, view: Arc<View>) {
-        let peers = Peers { view, cluster: Arc::clone(&self.cluster), lost: self.known_members.lost_members() };
+        let peers =
+            Peers { view, cluster: Arc::clone(&self.cluster), lost: self.known_members.lost_members() };
         self.with_verdicts(Instant::now(), |verdicts, context| verdicts.handle_peers(context, peers));
     }
 

@@ -157,7 +157,8 @@ impl Test {
             self.turn += 1;
         }
         // While only a peer's gateway passes the pings, they are sent in every round, so that the result comes soon.
-        let path = PingPath { is_urgent: own.losses > 0 && has_passed && self.working.is_none(), is_silent: false };
+        let path =
+            PingPath { is_urgent: own.losses > 0 && has_passed && self.working.is_none(), is_silent: false };
         let paths = others.into_iter().chain([self.gateway]).map(|gateway| (gateway, path));
         pinger.start_round(now, paths, |gateway| route(netlink, *gateway, vips[self.turn % vips.len()]));
         self.working = working_gateway(pinger.prober().streak(&self.gateway), &streaks, self.working);

@@ -22,7 +22,7 @@ impl Affinity {
         Self(bits.saturating_sub(prefix_length).wrapping_add(1))
     }
 
-    /// The hash slot of the flow `key`, whose [`flow_hash`](crate::flow_hash) is `hash`.
+    /// The hash slot of the flow `key`, where `hash` has the [`slot_bits`] of its [`flow_hash`](crate::flow_hash).
     ///
     /// With affinity it depends only on the client's prefix, so a client has the same slot in all such services.
     #[inline(always)]
@@ -33,6 +33,18 @@ impl Affinity {
         let low = low.swap_bytes() & without_low_bits(ignored);
         prefix_hash(seed, high, low) as u16
     }
+}
+
+/// The bits of a flow's hash that [`Affinity::slot`] takes as the slot of a service without affinity.
+///
+/// The low bits are the flow's row. Source NAT has a few sources for each row and backend, so a backend must occur in every
+/// row to get all of its sources, and the slot comes from the top bits instead.
+///
+/// Members before 0.9 always use the low bits. They need not agree with newer ones, because a SYN with source NAT carries its
+/// record to the other holder, and rule 4 guesses no backend in such a service.
+#[inline(always)]
+pub const fn slot_bits(hash: u64, has_source: bool) -> u64 {
+    if has_source { hash >> 48 } else { hash }
 }
 
 /// A mask that clears the low `count` bits of a word.
@@ -64,6 +76,13 @@ mod tests {
     fn slot_without_affinity_is_the_low_bits_of_the_flow_hash() {
         let key = from([10, 9, 0, 1]);
         assert_eq!(slot(None, &key), flow_hash(SEED, &key) as u16);
+    }
+
+    #[test]
+    fn slot_with_source_nat_is_the_top_bits_of_the_flow_hash() {
+        let key = from([10, 9, 0, 1]);
+        let slot = |has_source| Affinity::NONE.slot(SEED, &key, slot_bits(0x1234_0000_0000_5678, has_source));
+        assert_eq!([slot(true), slot(false)], [0x1234, 0x5678]);
     }
 
     #[test]

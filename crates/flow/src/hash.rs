@@ -15,7 +15,7 @@ const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 const STAFFORD: [u64; 2] = [0xbf58_476d_1ce4_e5b9, 0x94d0_49bb_1331_11eb];
 
 /// A keyed 64-bit hash of a flow key. Its low 16 bits select the row (for the owner) and, without
-/// [`Affinity`](crate::Affinity), the hash slot (for the backend).
+/// [`Affinity`](crate::Affinity) or [source NAT](crate::slot_bits), the hash slot (for the backend).
 ///
 /// It uses only multiplications, shifts and XORs, so it is cheap in eBPF too: four multiplications for IPv4 and seven
 /// for IPv6. The key makes it hard to aim traffic at one row, but the hash is not a message authentication code.

@@ -63,7 +63,7 @@ pub mod source_nat;
 pub mod syn_flood;
 mod wire_version;
 
-pub use affinity::Affinity;
+pub use affinity::{Affinity, slot_bits};
 pub use backend::{BackendId, BackendIndex, Method};
 #[cfg(feature = "alloc")]
 pub use backend_slots::{BackendList, BackendTable, RankedBackend};

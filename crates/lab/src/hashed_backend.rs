@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use phalanx_control::planner::{affinity_key, service_key};
 use phalanx_flow::backend_slots::{BackendTable, RankedBackend};
-use phalanx_flow::{Affinity, BackendId, FlowKey, FlowSeed, Method, flow_hash, key};
+use phalanx_flow::{Affinity, BackendId, FlowKey, FlowSeed, Method, flow_hash, key, slot_bits};
 
 use super::member::{BackendLine, HASH_SEED};
 use super::network::{host_prefix, site_of_client};
@@ -16,6 +16,7 @@ pub struct HashedBackendTable {
     seed: FlowSeed,
     target: SocketAddr,
     has_affinity: bool,
+    has_source: bool,
     /// One table per site, or a single table if the entry site does not affect the choice.
     tables: Vec<BackendTable>,
     numbers: Vec<(BackendId, u32)>,
@@ -31,6 +32,7 @@ impl HashedBackendTable {
     ) -> Self {
         let seed = u128::from_str_radix(HASH_SEED, 16).unwrap_or_default();
         let seed = FlowSeed([(seed >> 64) as u64, seed as u64]);
+        let has_source = method == Method::Snat;
         // With affinity, backends are ranked by their address alone.
         let (method, port) = if has_affinity { (Method::L2, 0) } else { (method, port) };
         let id = |backend: &BackendLine| BackendId::new(backend.address, method, port);
@@ -58,6 +60,7 @@ impl HashedBackendTable {
             seed,
             target,
             has_affinity,
+            has_source,
             tables: (0..sites).map(table).collect(),
             numbers: backends.iter().map(|backend| (id(backend), backend.number)).collect(),
         }
@@ -68,7 +71,7 @@ impl HashedBackendTable {
         let key =
             FlowKey::new(key::TCP, (source.ip(), source.port()), (self.target.ip(), self.target.port()))?;
         let affinity = Affinity::new(self.has_affinity.then(|| host_prefix(source.ip())), key.family);
-        let slot = affinity.slot(self.seed, &key, flow_hash(self.seed, &key));
+        let slot = affinity.slot(self.seed, &key, slot_bits(flow_hash(self.seed, &key), self.has_source));
         let table = if self.tables.len() > 1 { site_of_client(source.ip()) } else { 0 };
         let best = self.tables.get(table)?.best(slot)?;
         self.numbers.iter().find(|(id, _)| *id == best).map(|(_, number)| *number)

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use phalanx_flow::backend_slots::RankedBackend;
 use phalanx_flow::decide::Admission;
 use phalanx_flow::key::TCP;
-use phalanx_flow::{Affinity, BackendId, BackendIndex, BackendList, FlowKey, FlowSeed, flow_hash};
+use phalanx_flow::{BackendId, BackendIndex, BackendList, FlowKey, FlowSeed};
 use phalanx_forwarder::engine::entry::with_report_delay;
 use phalanx_forwarder::plan::{BackendRanking, Rankings};
 use phalanx_forwarder::{PlanService, ServiceKey, ServiceLookup, ServiceSettings, SlotSet, Slots};
@@ -161,7 +161,7 @@ impl ServicePlan {
 
     /// The flow's hash slot in the service's slot table.
     pub(super) fn slot(&self, key: &FlowKey) -> u16 {
-        Affinity::new(self.config.affinity, key.family).slot(self.seed, key, flow_hash(self.seed, key))
+        self.config.slot(self.seed, key)
     }
 
     /// Builds the slot table (hash slot to backend) that the lost site `site` used at `last_contact`.

@@ -1,6 +1,7 @@
 //! Stage 1: finds the packet's flow and service, and decodes the metadata of its hand-off.
 
 use super::hand_off_metadata::HandOffMeta;
+use crate::affinity::slot_bits;
 use crate::decide::{
     Arrival, Began, Decision, DropReason, Local, Outcome, Service, ServiceMatch, Tables, Verdict,
 };
@@ -103,7 +104,8 @@ impl Input {
         }
         (decision.service, decision.has_source) = (self.service.index, self.service.has_source);
         decision.hash = flow_hash(self.local.seed, &decision.key);
-        decision.slot = self.service.affinity.slot(self.local.seed, &decision.key, decision.hash);
+        let bits = slot_bits(decision.hash, self.service.has_source);
+        decision.slot = self.service.affinity.slot(self.local.seed, &decision.key, bits);
         (self.key, self.hash, self.slot) = (decision.key, decision.hash, decision.slot);
         if self.service.is_stateless {
             forward_by_hash(decision, packet, tables);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ipnet::{IpAddrRange, IpNet, Ipv4AddrRange, Ipv6AddrRange};
 use phalanx_flow::source_nat::{MAX_POOL_SIZE, SourcePool};
-use phalanx_flow::{Affinity, FlowKey, FlowSeed, flow_hash};
+use phalanx_flow::{Affinity, FlowKey, FlowSeed, flow_hash, slot_bits};
 
 use crate::ServiceKey;
 
@@ -75,7 +75,7 @@ impl ServiceSettings {
 
     /// The hash slot of one of the service's flows.
     pub fn slot(&self, seed: FlowSeed, key: &FlowKey) -> u16 {
-        self.slot_affinity().slot(seed, key, flow_hash(seed, key))
+        self.slot_affinity().slot(seed, key, slot_bits(flow_hash(seed, key), self.source.is_some()))
     }
 }
 

@@ -129,7 +129,8 @@ const fn report_probe_answer(entry: &FlowEntry, packet: &Packet, decision: &mut 
 const fn admits(entry: &FlowEntry, packet: &Packet) -> bool {
     let flags = packet.tcp_flags();
     if !entry.awaits_answer() || matches!(packet.kind, PacketKind::IcmpError) {
-        return entry.flow_state().is_live() || flags & tcp_flags::SYN == 0;
+        // A closing record passes a SYN-ACK: a server with a full accept queue repeats it, also after the client's FIN.
+        return !matches!(entry.flow_state(), FlowState::Reset) || flags & tcp_flags::SYN == 0;
     }
     let acknowledged = packet.tcp_acknowledgment.wrapping_sub(entry.sequence()).wrapping_sub(1);
     flags & tcp_flags::ACK != 0

@@ -5,7 +5,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use phalanx_flow::{BackendId, FlowEntry, FlowFlags, FlowKey, FlowState, Record, flow_hash};
-use phalanx_forwarder::engine::entry::{entry_of, invalidates_microflow, is_replaced, is_visible, record_of};
+use phalanx_forwarder::engine::entry::{
+    entry_of, invalidates_microflow, is_confirmed, is_replaced, is_visible, record_of,
+};
 use phalanx_forwarder::{FlowTable, FlowVersion, RowSet, ScanCursor, Upserted, eviction_threshold};
 
 use crate::abi::{Change, change};
@@ -38,9 +40,7 @@ impl XdpForwarder {
         let known = self.maps.entry(&record.key);
         if let Some((current, _)) = &known {
             if !is_replaced(current, names.name(current.backend), record) {
-                if current.flags.has(FlowFlags::STALE) {
-                    // The sender treats this member as an owner or backup and has no newer record, so the local one is
-                    // up to date.
+                if current.flags.has(FlowFlags::STALE) && is_confirmed(current, record) {
                     self.set_stale(&[record.key], false);
                 }
                 return Upserted::Stale;
@@ -332,6 +332,13 @@ impl FlowTable for XdpForwarder {
             Ok(true) => Some(ScanCursor { position: walk.position(), ..cursor }),
             _ => Some(ScanCursor { part: cursor.part + 1, position: None }),
         }
+    }
+
+    fn visit_fullest(&self, cursor: ScanCursor, visitor: &mut dyn FnMut(&Record)) -> Option<ScanCursor> {
+        // The first two parts are the tables of IPv4 and IPv6. They have the same size, so a position is valid in both.
+        let [ipv4, ipv6] = self.maps.flow_counts();
+        let part = usize::from(ipv6 > ipv4);
+        self.visit_slice(ScanCursor { part, ..cursor }, visitor).filter(|next| next.part == part)
     }
 
     fn half_open(&self) -> Vec<Record> {

@@ -145,6 +145,12 @@ pub trait FlowTable: Send + Sync {
     /// the end. A scan sees every flow that is in the table from its beginning to its end, and may see others.
     fn visit_slice(&self, cursor: ScanCursor, visitor: &mut dyn FnMut(&Record)) -> Option<ScanCursor>;
 
+    /// Like [`Self::visit_slice`], for a caller that makes room. A forwarder with a table for each address family visits only
+    /// the fuller one, because removing the other family's flows would not help.
+    fn visit_fullest(&self, cursor: ScanCursor, visitor: &mut dyn FnMut(&Record)) -> Option<ScanCursor> {
+        self.visit_slice(cursor, visitor)
+    }
+
     /// The records of the half-open flows. The cost does not depend on the number of other flows.
     fn half_open(&self) -> Vec<Record>;
 

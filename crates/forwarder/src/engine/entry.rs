@@ -61,6 +61,13 @@ pub fn is_replaced(entry: &FlowEntry, backend: Option<BackendId>, record: &Recor
     version.is_replaced_by(record.version(), backends)
 }
 
+/// Whether a peer's `record`, which does not replace `entry`, shows that the entry is up to date, so that it is no longer stale.
+///
+/// Only the same version shows that. An older one may have been on its way while this member handed a FIN off (rule 9).
+pub const fn is_confirmed(entry: &FlowEntry, record: &Record) -> bool {
+    entry.created_at == record.created_at && entry.update == record.update
+}
+
 /// Whether a change by the daemon invalidates the flow in the microflow cache: its backend has changed, or it is no
 /// longer established.
 pub fn invalidates_microflow(before: &FlowEntry, after: &FlowEntry) -> bool {

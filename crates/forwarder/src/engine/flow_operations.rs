@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use phalanx_flow::{BackendId, BackendIndex, FlowEntry, FlowFlags, FlowKey, Record, flow_hash};
 
-use super::entry::{entry_of, is_replaced};
+use super::entry::{entry_of, is_confirmed, is_replaced};
 use super::flow_table::{ByShard, Put, Shard};
 use super::{CompiledPlan, Engine, GROUP, record};
 use crate::{FlowVersion, RowSet, ScanCursor, Upserted};
@@ -57,8 +57,9 @@ impl Engine {
         if let Some(current) = shard.get_mut(hash, &record.key) {
             let backend = plan.backend(current.backend).map(|backend| backend.id);
             if !is_replaced(current, backend, record) {
-                // The sender considers this member an owner or backup and has no newer record, so the entry is not stale.
-                current.flags = current.flags.with(FlowFlags::STALE, false);
+                if is_confirmed(current, record) {
+                    current.flags = current.flags.with(FlowFlags::STALE, false);
+                }
                 return Upserted::Stale;
             }
             entry.last_seen_ms = entry.last_seen_ms.max(current.last_seen_ms);

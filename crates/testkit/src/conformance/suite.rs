@@ -46,6 +46,7 @@ pub(super) const ALL: &[(&str, Test)] = &[
     ("a later update replaces its record, and the number of flows is kept", batches::updates),
     ("a batch removes only flows that still have the given version", batches::removal_by_version),
     ("slices cover the table, and a nearly full table reports its excess", batches::slices_and_excess),
+    ("the search for room visits the fuller address family", batches::fullest_table),
     ("the cache forwards flows, yields to the flow table, and can be flushed", cache),
     ("a replicated end takes effect with the flow's next packet", replicated_ends),
     (
@@ -407,8 +408,11 @@ fn stale_records(start: &mut Start<'_>) {
         (true, Some(1)),
         "for version 0.1"
     );
-    // A member that sends the record again, even an equal or older one, considers this member an owner or backup. That
-    // clears the flag.
+    // An older version may have been on its way while this member handed a FIN off, so it leaves the flag.
+    let older = Record { created_at: 50, ..record(flow, 1, FlowState::Established) };
+    assert_eq!(harness.forwarder().upsert(&[older]), [Upserted::Stale]);
+    assert!(is_stale(harness.forwarder()));
+    // A member that sends the same version again confirms the record, which clears the flag.
     assert_eq!(harness.forwarder().upsert(&[record(flow, 1, FlowState::Established)]), [Upserted::Stale]);
     assert!(!is_stale(harness.forwarder()));
     assert_eq!(destination(&mut *harness, ACK), ip("10.0.1.2"));

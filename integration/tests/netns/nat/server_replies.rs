@@ -2,7 +2,6 @@
 
 use std::io::{ErrorKind, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::time::Duration;
 
 use phalanx_flow::FlowKey;
 use phalanx_flow::encap::BareSegment;
@@ -22,9 +21,6 @@ use super::{MEMBERS, NatSite};
 const RESTARTING: (u16, &[u16]) = (80, &[9001, 9002, 8080]);
 const STOPPED: (u16, &[u16]) = (81, &[9001, 9002]);
 const RESETTING: (u16, &[u16]) = (82, &[9003]);
-
-/// Several times the default `replication_interval`.
-const REPLICATED_WITHIN: Duration = Duration::from_millis(500);
 
 #[test]
 fn members_follow_the_servers() {
@@ -72,19 +68,14 @@ fn until_listed(site: &NatSite, family: Family, port: u16, clients: &[SocketAddr
     });
 }
 
-/// The connections then close, which must end their records. They first outlast their handshakes' replication, because
-/// the owner can miss the end of a shorter connection (docs/contributing/design/source-nat.md).
+/// The connections close at once, which must end their records although replication is still under way.
 fn tries_other_backends(site: &NatSite, family: Family) {
     let connect = |_| {
         let (connection, _) = Connection::connect(&site.network.client, (family.vip(), RESTARTING.0).into());
         connection.assert_echoes(100, "after refusals");
-        connection
+        connection.client()
     };
-    let connections: Vec<Connection> = (0..12).map(connect).collect();
-    let clients: Vec<SocketAddr> = connections.iter().map(Connection::client).collect();
-    until_listed(site, family, 8080, &clients, "established");
-    std::thread::sleep(REPLICATED_WITHIN);
-    drop(connections);
+    let clients: Vec<SocketAddr> = (0..12).map(connect).collect();
     until_listed(site, family, 8080, &clients, "closed");
 
     let stopped = (family.vip(), STOPPED.0).into();

@@ -76,3 +76,21 @@ pub(super) fn slices_and_excess(start: &mut Start<'_>) {
     forwarder.upsert(&records[10_000..]);
     assert!(forwarder.excess() > 0);
 }
+
+/// The search for room must reach the records that fill the table, whichever address family they have.
+pub(super) fn fullest_table(start: &mut Start<'_>) {
+    let ipv6 = |port| FlowKey::new(6, (ip("2001:db8:9::2"), port), (ip("2001:db8::1"), 80)).expect("a key");
+    for (many, few) in [(ipv6 as fn(u16) -> FlowKey, flow as fn(u16) -> FlowKey), (flow, ipv6)] {
+        let harness =
+            start(World::default().plan(), TableLimits { flows: 20_000, half_open: 64, cached: 64 });
+        let forwarder = harness.forwarder();
+        let keys = (1..=10_000).map(many).chain((1..=10).map(few));
+        forwarder.upsert(&keys.map(|key| record(key, 1, FlowState::Established)).collect::<Vec<_>>());
+        let mut seen = HashSet::new();
+        let mut next = Some(ScanCursor::default());
+        while let Some(cursor) = next {
+            next = forwarder.visit_fullest(cursor, &mut |record| _ = seen.insert(record.key));
+        }
+        assert!((1..=10_000).map(many).all(|key| seen.contains(&key)));
+    }
+}

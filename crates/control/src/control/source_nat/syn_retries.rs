@@ -29,13 +29,10 @@ const MAX_SYNS: usize = 1 << 16;
 /// Unanswered SYNs get only this much of that room, because a flood's never complete.
 const MAX_UNANSWERED: usize = MAX_SYNS / 2;
 
-/// A backend is silent at this retransmission. The first one may follow a single lost packet.
-const SILENT_AT: u8 = 2;
-
 /// A SYN that follows the last one sooner is this member's own repeat. A client waits for a second (RFC 6298 §2.1).
 const LEAST_RETRANSMISSION: Duration = Duration::from_millis(500);
 
-/// The time that a backend has to answer that retransmission. Otherwise its answer would often cross the move.
+/// The time that a backend has to answer a retransmitted SYN, so that a single lost packet moves no SYN.
 pub(in crate::control) const ANSWER_WITHIN: Duration = Duration::from_millis(200);
 
 /// Retry counters since startup.
@@ -67,7 +64,6 @@ struct Attempts {
     /// The backends that have refused or ignored the SYN.
     tried: Vec<BackendId>,
     occupied: u8,
-    retransmissions: u8,
     /// The forwarder's timestamp of the client's latest SYN, or of the daemon's latest repeat.
     last_sent: u64,
 }
@@ -118,8 +114,8 @@ impl SynRetries {
         }
     }
 
-    /// Handles [`FlowEventKind::New`], and counts the retransmissions of a SYN that its
-    /// backend has not answered.
+    /// Handles [`FlowEventKind::New`] for a SYN that its backend has not answered. A retransmission moves to another
+    /// backend unless it is answered in time.
     pub(in crate::control) fn handle_syn(&mut self, context: &Context<'_>, event: &FlowEvent) {
         let record = &event.record;
         let is_known = self.attempts.iter().any(|attempts| attempts.contains_key(&record.key));
@@ -136,10 +132,7 @@ impl SynRetries {
         };
         if is_retransmission {
             attempts.last_sent = record.created_at;
-            attempts.retransmissions = attempts.retransmissions.saturating_add(1);
-            if attempts.retransmissions >= SILENT_AT {
-                self.overdue.push_back((context.now + ANSWER_WITHIN, *event));
-            }
+            self.overdue.push_back((context.now + ANSWER_WITHIN, *event));
         }
     }
 

@@ -585,13 +585,13 @@ fn further_reset_after_the_probe_of_the_client_begins_the_probes_again() {
 }
 
 #[test]
-fn silent_backend_loses_a_syn_at_its_second_retransmission_within_the_retries() {
+fn silent_backend_loses_a_syn_at_its_first_retransmission_within_the_retries() {
     for (backends, retries, moves) in [(4, 2, 2), (2, 2, 1), (1, 2, 0), (4, 0, 0)] {
         let mut cluster = snat(backends, retries);
         cluster.pass(LINGER + 40 * TICK);
         let syns: Vec<_> = (0..6).map(|_| cluster.ignore_syn(0)).collect();
         let moved: Vec<_> = (0..6).filter(|syn| syns[*syn].1.is_some()).collect();
-        assert_eq!(moved, Vec::from_iter(2..2 + moves), "{backends} backends, {retries} retries");
+        assert_eq!(moved, Vec::from_iter(1..1 + moves), "{backends} backends, {retries} retries");
         assert_eq!(syns.iter().map(|(backend, _)| backend).collect::<BTreeSet<_>>().len(), moves + 1);
         let owner = &cluster.members[&cluster.holders(0)[0]].0;
         assert_eq!((owner.counters().retries.silent, owner.counters().retries.refused), (moves as u64, 0));
@@ -601,10 +601,9 @@ fn silent_backend_loses_a_syn_at_its_second_retransmission_within_the_retries() 
 }
 
 #[test]
-fn syn_stays_if_its_second_retransmission_is_answered_or_a_member_is_suspected() {
+fn syn_stays_if_its_retransmission_is_answered_or_a_member_is_suspected() {
     let mut cluster = snat(2, 2);
     cluster.pass(LINGER + 40 * TICK);
-    cluster.ignore_syn(0);
     cluster.ignore_syn(0);
     let reply = cluster.segment(1, key(0), SYN, CLIENT, 0).to_server.expect("a SYN").key.reversed();
     cluster.step(POLL);

@@ -52,6 +52,7 @@ mod source_usage;
 mod stale_records;
 mod stalled_handshakes;
 mod superseded_events;
+mod table_shortage;
 mod terminated_backends;
 mod timers;
 mod unconfirmed_flows;
@@ -82,6 +83,7 @@ pub use source_nat::server_probes::ServerProbeCounters;
 pub use source_nat::syn_retries::RetryCounters;
 pub use source_usage::SourceUsage;
 pub use stale_records::mark_all_stale;
+use table_shortage::TableShortage;
 pub use unconfirmed_flows::Recoveries;
 pub use young_flows::HALF_OPEN_PER_YOUNG_FLOW;
 use young_flows::YoungFlows;
@@ -126,10 +128,12 @@ pub struct Settings {
 pub struct ControlCounters {
     /// The views that had a new digest or changed the row table.
     pub view_changes: u64,
-    /// The ended flows that were removed early, to make room in the flow table.
+    /// The ended flows and finished UDP exchanges that were removed early, to make room in the flow table.
     pub evicted_flows: u64,
     /// The dormant flows that were removed early, to make room or to free their sources.
     pub evicted_dormant_flows: u64,
+    /// Those of them that a full flow table has evicted although they depended on their record.
+    pub broken_dormant_flows: u64,
     /// The comparisons of records with peers.
     pub repair: RepairCounters,
     /// The probes of clients that precede a reset.
@@ -258,6 +262,7 @@ pub struct Control {
     has_waiting_events: bool,
     scans: Scans,
     ended: EndedFlows,
+    shortage: TableShortage,
     young: YoungFlows,
     guesses: LastingGuesses,
     completed: CompletedHandshakes,
@@ -316,6 +321,7 @@ impl Control {
             has_waiting_events: false,
             scans: Scans::default(),
             ended: EndedFlows::default(),
+            shortage: TableShortage::default(),
             young: YoungFlows::default(),
             guesses: LastingGuesses::default(),
             completed: CompletedHandshakes::default(),
@@ -338,7 +344,6 @@ impl Control {
     #[must_use]
     pub fn resumed(mut self, boot: u64) -> Self {
         self.resumed = Some(boot);
-        self.scans.dormant.has_unseen = true;
         self.adopt_nat_replies();
         self
     }
@@ -403,8 +408,9 @@ impl Control {
     pub fn counters(&self) -> ControlCounters {
         ControlCounters {
             view_changes: self.view_changes,
-            evicted_flows: self.ended.evicted,
-            evicted_dormant_flows: self.scans.dormant.evicted,
+            evicted_flows: self.ended.evicted + self.shortage.evicted_exchanges,
+            evicted_dormant_flows: self.shortage.evicted_dormant,
+            broken_dormant_flows: self.shortage.broken,
             repair: self.scans.repair.counters,
             probes: self.scans.probes.counters,
             retries: self.source_nat.retries.counters,

@@ -9,13 +9,12 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use phalanx_flow::{FlowFlags, FlowKey, FlowState, MemberId, Record, Upserted};
+use phalanx_flow::{FlowFlags, FlowKey, FlowState, MemberId, Method, Record, Upserted};
 use phalanx_forwarder::Forwarder;
 use phalanx_forwarder::engine::entry::with_report_delay;
 use phalanx_replication::{FlowVersion, Flows, Replicator};
 
 use super::connection_log::ConnectionLog;
-use super::dormant_flows::DormantFlows;
 use super::ended_flows::EndedFlows;
 use super::handover::HandoverTimers;
 use super::pick_lists::owner;
@@ -37,7 +36,6 @@ pub(super) struct OwnFlows<'a> {
     last_activity: &'a mut Option<Instant>,
     ended: &'a mut EndedFlows,
     connection_log: &'a mut ConnectionLog,
-    dormant: &'a mut DormantFlows,
     source_nat: &'a mut SourceNat,
     acknowledged: &'a mut Vec<FlowVersion>,
 }
@@ -56,7 +54,6 @@ impl Control {
             last_activity: &mut self.last_activity,
             ended: &mut self.ended,
             connection_log: &mut self.connection_log,
-            dormant: &mut self.scans.dormant,
             source_nat: &mut self.source_nat,
             acknowledged: &mut self.acknowledged,
         };
@@ -162,7 +159,7 @@ impl Flows for OwnFlows<'_> {
     }
 
     fn make_dormant(&mut self, idle: &Record) -> Option<Record> {
-        if self.planner.dormancy(&idle.key).is_zero() || self.forwarder.excess() > 0 {
+        if self.planner.dormancy(&idle.key).is_zero() {
             return None;
         }
         let is_unchanged =
@@ -200,7 +197,6 @@ impl Flows for OwnFlows<'_> {
         self.mark_unheld(records);
         for (record, _) in records.iter().zip(&answers).filter(|(_, answer)| **answer == Upserted::Applied) {
             self.ended.schedule(self.now, self.planner, record, true);
-            self.dormant.has_unseen |= record.is_dormant();
             self.source_nat.handle_record(record);
             self.connection_log.handle_peer_record(self.local, self.planner, self.forwarder, record);
         }
@@ -235,7 +231,10 @@ impl Flows for OwnFlows<'_> {
         self.register(&[*record]);
         if self.caches {
             self.remove_stale(&record.key, |stale| stale.is_replaced_by(record));
-            if record.is_dormant() {
+            // With source NAT, a refusal may still move a half-open record to another backend. The client's ACK would
+            // arrive here before the news of that move.
+            let may_move = record.state == FlowState::HalfOpen && record.backend.uses(Method::Snat);
+            if record.is_dormant() || may_move {
                 self.change().remove_cache(&[record.key]);
             } else {
                 self.change().upsert_cache(&[*record]);

@@ -20,7 +20,6 @@ use phalanx_replication::{Flows as _, Replicator, TransferPlan};
 
 use super::anti_entropy::Repair;
 use super::catch_up::CatchUp;
-use super::dormant_flows::DormantFlows;
 use super::load_scan::LoadScan;
 use super::nat_retention::NatRetention;
 use super::removed_backends::RemovedBackends;
@@ -148,8 +147,6 @@ pub(super) struct Scans {
     pub(super) nat: Scheduled<NatRetention>,
     pub(super) load: Scheduled<LoadScan>,
     pub(super) unconfirmed: Scheduled<UnconfirmedFlows>,
-    /// It gets its turns from [`Control::make_room`], as soon as the flow table is nearly full.
-    pub(super) dormant: Scheduled<DormantFlows>,
 }
 
 /// Selects one of the scans.
@@ -170,9 +167,9 @@ const PERIODIC: [Select; 8] = [
 impl Scans {
     /// Whether any scan [is urgent](Scan::is_urgent).
     pub(super) fn is_urgent(&self, now: Instant) -> bool {
-        let Self { catch_up, repair, removed, probes, terminated, nat, load, unconfirmed, dormant } = self;
+        let Self { catch_up, repair, removed, probes, terminated, nat, load, unconfirmed } = self;
         let all: [&Scheduled<dyn Scan>; _] =
-            [catch_up, repair, removed, probes, terminated, nat, load, unconfirmed, dormant];
+            [catch_up, repair, removed, probes, terminated, nat, load, unconfirmed];
         all.iter().any(|scan| scan.is_urgent(now))
     }
 }
@@ -254,7 +251,7 @@ impl Control {
                     self.replay(now, dormant);
                 }
             }
-            Action::EvictDormant(record) => _ = self.evict_dormant(now, &record),
+            Action::EvictDormant(record) => _ = self.evict_idle(now, &record),
             Action::AskServer(record) => {
                 self.connection_log.handle_probe(&self.planner, &*self.forwarder, &record);
                 self.source_nat.probes.ask_once(now, &record);

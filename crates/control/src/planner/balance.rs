@@ -112,7 +112,7 @@ impl Planner {
     }
 
     /// Whether any service has source addresses.
-    pub(crate) fn has_sources(&self) -> bool {
+    pub fn has_sources(&self) -> bool {
         self.services().any(|service| service.source.is_some())
     }
 

@@ -27,11 +27,14 @@ impl Replicator {
         self.finish(key, created_at, self.seen(idle_ms, self.now), is_protected);
     }
 
-    /// Removes a dormant record to make room, unless it has seen a packet. Returns whether it did. The other holders remove
-    /// theirs too, because a repair would bring it back.
-    pub fn evict_dormant(&mut self, now: Instant, flows: &mut dyn Flows, record: &Record) -> bool {
+    /// Removes an idle flow to make room, unless it has changed or seen a packet since `record` was read. Returns whether it did.
+    /// The other holders remove their records too, because a repair would bring the flow back.
+    pub fn evict_idle(&mut self, now: Instant, flows: &mut dyn Flows, record: &Record) -> bool {
         self.advance(now);
-        let current = flows.get(&record.key).filter(Record::is_dormant);
+        let current = flows.get(&record.key).filter(|current| {
+            (current.created_at, current.update) == (record.created_at, record.update)
+                && current.idle_ms >= record.idle_ms
+        });
         current.is_some_and(|current| self.remove(flows, &current, self.now, true))
     }
 

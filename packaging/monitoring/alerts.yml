@@ -17,7 +17,7 @@ groups:
         # The alert has the problem's severity. The excluded codes have alerts of their own below. An alert with the label
         # `code` covers only some problems with that code, and replaces this one while it is active.
         expr: |
-          max by (job, code, severity) (phalanx_problems{code!~"backend_unhealthy|service_fails_open|member_down|site_unreachable|flow_table_full|catalog_lags|catalog_conflict|state_not_stored|certificate_expiring|kubernetes_api_unreachable|kubernetes_service_not_served"}) > 0
+          max by (job, code, severity) (phalanx_problems{code!~"backend_unhealthy|service_fails_open|member_down|site_unreachable|catalog_lags|catalog_conflict|state_not_stored|certificate_expiring|kubernetes_api_unreachable|kubernetes_service_not_served"}) > 0
           unless on (code) ALERTS{alertname=~"Phalanx.+", alertname!="PhalanxProblem"}
         for: 1m
         annotations:
@@ -144,7 +144,7 @@ groups:
       - alert: PhalanxTableFull
         # tc and XDP also count a flow that they could not record because another CPU held a lock.
         expr: increase(phalanx_table_full_total[5m]) > 2
-        labels: { severity: critical }
+        labels: { severity: critical, code: flow_table_full }
         annotations:
           summary: "The flow table of {{ $labels.instance }} is full"
           description: "New connections are not recorded, and may break when the backends change. Raise `max_flows`."

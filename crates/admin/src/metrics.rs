@@ -144,7 +144,7 @@ metrics! {
     /// `out` includes updates for caches.
     REPLICATED_RECORDS = Counter "phalanx_replicated_records" ["direction"] "Flow records replicated to (out) and from (in) other members as flows change";
     REPLICATION_BEHIND = Gauge "phalanx_replication_behind" [] "1 while connections open faster than they are replicated, and until the member has caught up";
-    FLOWS_EVICTED = Counter "phalanx_flows_evicted" [] "Closed flows removed before the end of their linger time, because the flow table was nearly full";
+    FLOWS_EVICTED = Counter "phalanx_flows_evicted" [] "Closed flows and finished UDP exchanges removed early, because the flow table was nearly full";
     DORMANT_EVICTED = Counter "phalanx_dormant_flows_evicted" [] "Dormant flows removed early, because the flow table was nearly full";
     /// The result is `sent`, or `failed` if the host could not send the probe, as without a route to the client.
     RESET_PROBES = Counter "phalanx_reset_probes" ["result"] "Probes to silent clients whose connections are to be reset";

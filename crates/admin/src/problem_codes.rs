@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::problem_types::ProblemSeverity;
 
-/// Each entry has the code, the lowest severity, its delays in seconds, the meaning and the remedy. Its doc comment is what
+/// Each entry has the code, the usual severity, its delays in seconds, the meaning and the remedy. Its doc comment is what
 /// the manual adds, with links relative to `docs/reference`.
 macro_rules! codes {
     ($(
@@ -48,7 +48,7 @@ macro_rules! codes {
 pub struct CodeDefinition {
     /// The code as the API and the metrics have it.
     pub name: &'static str,
-    /// The lowest severity. A problem that makes its member not ready is always critical.
+    /// The usual severity. A problem that makes its member not ready is always critical.
     pub severity: ProblemSeverity,
     /// How long a condition must last to be a problem. Some also occur in passing: during a start, a failover or an edit.
     pub raise_after: Duration,
@@ -82,6 +82,8 @@ codes! {
     ServiceHandshakesFail = "service_handshakes_fail" Critical clear_after 15
         "Clients' SYNs reach a service, but a twentieth or more of their handshakes do not complete"
         "Check the likely causes that the problem names; `phalanx doctor` tests some of them";
+    /// It is only a warning if members [retry the SYNs](../set-up/source-nat.md#retries) on other backends, unless several
+    /// backends fail all their clients.
     /// Members judge the handshakes of the last 48 s, so it can last until 70 s after the repair.
     /// See [clients cannot connect](../on-call/symptoms.md#clients-cannot-connect-although-the-backends-are-healthy), and
     /// [ejection](../operate/failed-backends.md#backends-that-pass-their-checks-and-fail-their-clients).
@@ -120,6 +122,7 @@ codes! {
     MostSlotsPinned = "most_slots_pinned" Warning
         "Most hash slots of a service are pinned by affinity_timeout, so a new backend gets few clients, and a drain may never finish"
         "Shorten or remove affinity_timeout, or shorten affinity_prefix; give drains a deadline";
+    /// It is critical once the backend has more than the prefix allows, because members then drop SYNs.
     /// See [source NAT](../set-up/source-nat.md#capacity).
     SourcesRunLow = "sources_run_low" Warning clear_after 30
         "A backend with source NAT has over half of the connections that its source prefix allows"
@@ -295,11 +298,15 @@ codes! {
     ReplicationBehind = "replication_behind" Warning raise_after 3
         "Connections open faster than the members replicate them, so the newest have no backup"
         "Add members or CPUs";
-    /// See [the flow table](../operate/sizing.md#the-flow-table). If the table is nearly full, the first refused flow
-    /// raises the problem at once.
-    FlowTableFull = "flow_table_full" Warning raise_after 2 clear_after 60
-        "A member's flow table is full, so new connections have no record"
+    /// The problem names the service with the most records. If the table is nearly full, the first refused or evicted connection
+    /// raises it at once. See [the flow table](../operate/sizing.md#the-flow-table).
+    FlowTableFull = "flow_table_full" Critical raise_after 2 clear_after 60
+        "A member's flow table is full, so new connections get no record, or idle connections lose theirs"
         "Raise `forwarder.max_flows`, and restart the member";
+    /// The problem names the service with the most half-open records. See [the flow table](../operate/sizing.md#half-open-flows).
+    HalfOpenTableFull = "half_open_table_full" Critical raise_after 2 clear_after 10
+        "New flows displace a member's half-open records within seconds, so handshakes with source NAT can fail"
+        "Raise `forwarder.max_half_open`, and restart the member; filter a SYN flood upstream";
     /// They are the [drops](../on-call/drops.md) with the reason `ring_full`.
     PacketsLost = "packets_lost" Critical raise_after 2 clear_after 10
         "Packets arrive faster than a member, or the slow path of its tc or XDP forwarder, can handle them"

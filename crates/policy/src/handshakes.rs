@@ -22,7 +22,7 @@ const PARTIAL_CAUSES: &str = "one link of a bond or of an ECMP group drops packe
                               of a member drops packets";
 
 /// A backend counts as silent after this many ignored SYNs, each within [`SILENT_WITHIN`] of the last. Each SYN was
-/// sent three times, and none during a failover, so they need not be spread over seconds as other failures must.
+/// sent twice, and none during a failover, so they need not be spread over seconds as other failures must.
 const SILENT_SYNS: u64 = 3;
 const SILENT_WITHIN: Duration = Duration::from_secs(12);
 
@@ -76,6 +76,8 @@ pub struct Reports {
 pub struct Findings {
     /// What fails, as a service's name or one of its backends, with the problem's detail.
     pub failures: BTreeMap<(String, Option<BackendKey>), String>,
+    /// The failing backends whose clients are still served, because members retry their SYNs on other backends.
+    pub retried: BTreeSet<(String, BackendKey)>,
     /// The backends to eject, by service.
     pub ejections: Vec<(ServiceKey, BTreeSet<BackendKey>)>,
 }
@@ -149,13 +151,16 @@ impl Findings {
         }
         for backend in service.backends.iter().filter(is_silent) {
             let detail = format!(
-                "backend {} of service {} does not answer SYNs, so its clients wait for seconds before another backend gets \
+                "backend {} of service {} does not answer SYNs, so its clients wait for over a second before another backend gets \
                  them; likely causes: its accept queue or connection tracking table is full; a firewall drops the packets \
-                 from the source prefix",
+                 from the source prefix; the network loses packets",
                 backend.label(),
                 service.name
             );
-            self.failures.insert((service.name.clone(), Some(backend.key())), detail);
+            // A finding from the handshakes has more evidence, so it keeps its severity.
+            if self.failures.insert((service.name.clone(), Some(backend.key())), detail).is_none() {
+                self.retried.insert((service.name.clone(), backend.key()));
+            }
         }
     }
 
@@ -177,12 +182,18 @@ impl Findings {
             self.failures.insert((name.clone(), None), detail);
             return;
         };
+        // If several backends fail all their clients, a retry often meets a second one, and clients give up.
+        let has_retries = service.method == Method::Snat && service.retries_in_force() > 0;
+        let is_hidden_by_retries = has_retries && (failing.len() == 1 || matches!(extent, Extent::Share));
         for backend in service.backends.iter().filter(|backend| failing.contains(&backend.key())) {
             let detail = format!(
                 "{who} cannot connect to backend {} of service {name}{path}, although other backends work; likely causes: {causes}",
                 backend.label()
             );
             self.failures.insert((name.clone(), Some(backend.key())), detail);
+            if is_hidden_by_retries {
+                self.retried.insert((name.clone(), backend.key()));
+            }
         }
     }
 }
@@ -228,7 +239,7 @@ const fn likely_causes(method: Method, is_whole_service: bool) -> &'static str {
              drops the tunnel's packets; its network filters source addresses"
         }
         (Method::Snat, true) => {
-            "the backends do not listen, cannot reach the source prefix, or have a firewall that does not admit it; the network \
+            "the backends do not listen, have full accept queues, cannot reach the source prefix, or have a firewall that does not admit it; the network \
              filters source addresses; another host has addresses of the prefix; the members have no route to the clients"
         }
         (Method::Snat, false) => {

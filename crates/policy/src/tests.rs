@@ -303,6 +303,37 @@ fn handshakes_are_judged_by_all_members_and_eject_only_if_all_have_replied() {
         assert_eq!(found.failures.len(), usize::from(!detail.is_empty()), "{detail}: {found:?}");
         assert!(found.failures.values().all(|found| found.starts_with(detail)), "{detail}: {found:?}");
         assert_eq!(found.ejections.len(), usize::from(ejects), "{detail}");
+        assert!(found.retried.is_empty(), "only source NAT has retries: {found:?}");
+    }
+}
+
+#[test]
+fn retries_hide_one_failing_backend_but_not_two() {
+    const WORKS: (u64, usize) = (10, 0);
+    const FAILS: (u64, usize) = (0, 10);
+    // The outcomes of each backend, the service's retries, and the numbers of failing backends and of those that retries hide.
+    for (counts, retries, expected) in [
+        ([FAILS, WORKS, WORKS], 2, (1, 1)),
+        ([FAILS, WORKS, WORKS], 0, (1, 0)),
+        ([FAILS, FAILS, WORKS], 2, (2, 0)),
+        ([(5, 5), WORKS, WORKS], 2, (1, 1)),
+    ] {
+        let cluster = Cluster::with("...", ".", |service| {
+            service.method = phalanx_flow::Method::Snat;
+            service.retries = Some(retries);
+        });
+        let service = cluster.service();
+        let reports = Reports {
+            local: LOCAL,
+            own: evidence(service, counts),
+            refused: [].into(),
+            silent: [(service.key(), backend(0))].into(),
+            peers: vec![],
+            is_complete: true,
+        };
+        let found =
+            judge_services(cluster.now, &cluster.effective.services, cluster.exchange.overrides(), reports);
+        assert_eq!((found.failures.len(), found.retried.len()), expected, "{counts:?}: {found:?}");
     }
 }
 
@@ -328,6 +359,7 @@ fn backend_that_ignores_three_syns_is_named_unless_all_do() {
         let found =
             judge_services(cluster.now, &cluster.effective.services, cluster.exchange.overrides(), reports);
         assert_eq!(found.failures.len(), named, "{counts:?} after {seconds} s: {found:?}");
+        assert_eq!(found.retried.len(), named, "the clients are served");
     }
 }
 

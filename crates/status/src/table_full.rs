@@ -1,35 +1,105 @@
-//! Warns when this member's flow table is full. Its peers do not repeat the warning, because the fix is on this member.
+//! Reports that this member's flow table or half-open table is too small. Its peers do not repeat that, because the remedy is on
+//! this member.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::{Code, Condition, Problems, Reporter, Severity, condition};
 
-/// Watches the forwarder's count of refused flows.
+/// A half-open record must last this long, which covers a handshake with two retransmissions.
+const HANDSHAKE: Duration = Duration::from_secs(4);
+
+/// The connections that a member's flow table has failed since its start.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct TableLosses {
+    /// The flows that got no record.
+    pub refused: u64,
+    /// The dormant connections that lost a record on which they depended.
+    pub evicted: u64,
+}
+
+/// Watches the flow table's losses.
 ///
 /// While the table has room, only repeated refusals are a problem, such as those of a full source index. XDP also refuses
 /// a flow if another CPU holds a lock of the table for too long, for example while a hypervisor has preempted that CPU.
 #[derive(Debug)]
 pub struct TableFullMonitor {
     reporter: Reporter,
-    /// The count at the last update. An adopted XDP program has counted before the first one.
-    refused: Option<u64>,
+    /// The counts at the last update. An adopted XDP program has counted before the first one.
+    before: Option<TableLosses>,
 }
 
 impl TableFullMonitor {
     /// Creates a monitor that has no count yet.
     pub fn new(problems: &Problems) -> Self {
-        Self { reporter: problems.reporter(), refused: None }
+        Self { reporter: problems.reporter(), before: None }
     }
 
-    /// `refused` is the forwarder's total.
-    pub fn update(&mut self, now: Instant, refused: u64, is_nearly_full: bool) {
-        let has_grown = self.refused.replace(refused).is_some_and(|before| refused > before);
-        let detail = "this member's flow table is full of open connections: new connections are forwarded without a record, and can break when \
-                      backends or members change; raise forwarder.max_flows and restart";
-        let full =
-            has_grown.then(|| condition!(Code::FlowTableFull, Severity::Warning, "flow table full", detail));
-        self.reporter.report(now, if is_nearly_full { full.map(Condition::at_once) } else { full });
+    /// `largest` names the service with the most records. It is only called if there is a problem.
+    pub fn update(
+        &mut self,
+        now: Instant,
+        losses: TableLosses,
+        is_nearly_full: bool,
+        largest: impl FnOnce() -> Option<String>,
+    ) {
+        let before = self.before.replace(losses).unwrap_or(losses);
+        let has_evicted = losses.evicted > before.evicted;
+        if !has_evicted && losses.refused <= before.refused {
+            return self.reporter.report(now, None);
+        }
+        let detail = format!(
+            "this member's flow table is full{}: idle connections can break, and new ones get no backup, so they can break in a \
+             failover, a restart or a pause in their traffic; raise forwarder.max_flows and restart",
+            mostly_of(largest())
+        );
+        let full = condition!(Code::FlowTableFull, Severity::Warning, "flow table full", detail);
+        self.reporter.report(now, Some(if is_nearly_full || has_evicted { full.at_once() } else { full }));
     }
+}
+
+/// Watches how fast new flows displace half-open records.
+///
+/// That is harmless by itself, because the hash finds most backends again. With source NAT, a handshake fails without its record.
+#[derive(Debug)]
+pub struct HalfOpenMonitor {
+    reporter: Reporter,
+    /// The time of the last update, and the forwarder's count of evictions then.
+    before: Option<(Instant, u64)>,
+}
+
+impl HalfOpenMonitor {
+    /// Creates a monitor that has no count yet.
+    pub fn new(problems: &Problems) -> Self {
+        Self { reporter: problems.reporter(), before: None }
+    }
+
+    /// `evicted` is the forwarder's total, and `capacity` that of the half-open table. `largest` names the service with the most
+    /// half-open records. It is only called if there is a problem.
+    pub fn update(
+        &mut self,
+        now: Instant,
+        evicted: u64,
+        capacity: u32,
+        has_source_nat: bool,
+        largest: impl FnOnce() -> Option<String>,
+    ) {
+        let (then, evicted_then) = self.before.replace((now, evicted)).unwrap_or((now, evicted));
+        let tables_replaced = evicted.saturating_sub(evicted_then) as f64 / f64::from(capacity);
+        let is_too_fast = tables_replaced > now.duration_since(then).div_duration_f64(HANDSHAKE);
+        let full = || -> Condition {
+            let detail = format!(
+                "this member's half-open table is full{}: new flows displace its records within seconds, so handshakes with source \
+                 NAT can fail; raise forwarder.max_half_open and restart, or filter a SYN flood upstream",
+                mostly_of(largest())
+            );
+            condition!(Code::HalfOpenTableFull, Severity::Warning, "half-open table full", detail)
+        };
+        self.reporter.report(now, (has_source_nat && is_too_fast).then(full));
+    }
+}
+
+fn mostly_of(service: Option<String>) -> String {
+    service.map(|name| format!(", mostly with flows of service {name}")).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -41,8 +111,8 @@ mod tests {
         let (problems, start) = (Problems::default(), Instant::now());
         let mut monitor = TableFullMonitor::new(&problems);
         for (seconds, refused) in counts {
-            let now = start + std::time::Duration::from_secs(*seconds);
-            monitor.update(now, *refused, is_nearly_full);
+            let now = start + Duration::from_secs(*seconds);
+            monitor.update(now, TableLosses { refused: *refused, evicted: 0 }, is_nearly_full, || None);
             problems.handle_timeout(now);
         }
         let warnings = problems.of(Severity::Warning);
@@ -60,6 +130,40 @@ mod tests {
             !warns(false, &[(0, 0), (1, 1), (2, 1), (100, 1), (101, 2), (102, 2), (105, 2)]),
             "far apart"
         );
+    }
+
+    #[test]
+    fn eviction_of_a_needed_record_is_critical_at_once_and_names_the_largest_service() {
+        let problems = Problems::default();
+        let now = Instant::now();
+        let mut monitor = TableFullMonitor::new(&problems);
+        monitor.update(now, TableLosses::default(), true, || unreachable!("nothing is lost"));
+        monitor.update(now, TableLosses { refused: 0, evicted: 1 }, false, || Some("dns".to_owned()));
+        let listed = problems.list(phalanx_flow::MemberId(1));
+        assert_eq!(listed[0].severity.as_str(), "critical");
+        assert!(listed[0].detail.contains("flows of service dns"), "{listed:?}");
+    }
+
+    #[test]
+    fn half_open_evictions_are_a_problem_only_with_source_nat_and_if_records_last_under_four_seconds() {
+        // The evictions per second from a table of 4,000, whether a service has source NAT, and whether that is a problem.
+        for (rate, has_source_nat, expected) in
+            [(900, true, false), (1_100, true, true), (9_000, false, false)]
+        {
+            let problems = Problems::default();
+            let start = Instant::now();
+            let mut monitor = HalfOpenMonitor::new(&problems);
+            for second in 0..5 {
+                let now = start + Duration::from_secs(second);
+                monitor.update(now, 50_000 + rate * second, 4_000, has_source_nat, || Some("dns".to_owned()));
+            }
+            let details = problems.of(Severity::Warning);
+            assert_eq!(
+                details.iter().any(|one| one.contains("service dns")),
+                expected,
+                "{rate}: {details:?}"
+            );
+        }
     }
 
     #[test]

@@ -406,7 +406,8 @@ impl ControlDriver {
         let file = self.state.file();
         let services = &self.state.effective().services;
         let view = self.core.view();
-        self.monitors.check_counters(now, &counters, file.forwarder.kind, self.forwarder.excess());
+        self.monitors.check_counters(now, &counters, file.forwarder.kind);
+        self.monitors.check_tables(now, &counters, file, services, &self.core);
         self.monitors.check_paths(now, file, view, &self.links);
         self.monitors.check_services(now, services, &self.core);
         self.monitors.check_view(

@@ -99,6 +99,8 @@ pub struct Condition {
     pub(super) log: Log,
     pub(super) log_end: Option<Box<dyn Fn() + Send + Sync>>,
     has_changing_figures: bool,
+    /// The severity while the member is ready.
+    urgency: ProblemSeverity,
 }
 
 impl Condition {
@@ -123,6 +125,7 @@ impl Condition {
             log,
             log_end: None,
             has_changing_figures: false,
+            urgency: definition.severity,
         }
     }
 
@@ -139,6 +142,16 @@ impl Condition {
     /// Replaces the code's `clear_after`.
     pub fn clear_after(self, clear_after: Duration) -> Self {
         Self { clear_after, ..self }
+    }
+
+    /// Makes the problem critical, although its code is usually a warning.
+    pub fn while_clients_fail(self) -> Self {
+        Self { urgency: ProblemSeverity::Critical, ..self }
+    }
+
+    /// Makes the problem a warning, although its code is usually critical.
+    pub fn while_clients_are_served(self) -> Self {
+        Self { urgency: ProblemSeverity::Warning, ..self }
     }
 
     /// Names the member on the other side of a partition.
@@ -159,7 +172,7 @@ impl Condition {
     /// Returns whether the problem is critical, as it is if its member is not ready.
     pub const fn problem_severity(&self) -> ProblemSeverity {
         match self.severity {
-            Severity::Warning => self.code.definition().severity,
+            Severity::Warning => self.urgency,
             Severity::NotReady => ProblemSeverity::Critical,
         }
     }
@@ -173,7 +186,8 @@ impl Condition {
     }
 
     pub(super) fn is_news_after(&self, logged: &Self) -> bool {
-        self.severity != logged.severity || self.detail != logged.detail && !self.has_changing_figures
+        let has_other_severity = self.severity != logged.severity || self.urgency != logged.urgency;
+        has_other_severity || self.detail != logged.detail && !self.has_changing_figures
     }
 }
 

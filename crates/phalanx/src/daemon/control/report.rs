@@ -8,11 +8,11 @@ use phalanx_control::Control;
 use phalanx_doctor::CLIENT_MTU;
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
-use phalanx_forwarder::{Counters, Drop, ForwarderKind};
+use phalanx_forwarder::{Counters, Drop, ForwarderKind, ServiceKey};
 use phalanx_membership::{Metadata, View, Warning};
 use phalanx_status::{
-    Code, Condition, OverloadMonitor, PacketLossMonitor, Problems, Reporter, Severity, Subject,
-    SynFloodMonitor, TableFullMonitor, condition, named,
+    Code, Condition, HalfOpenMonitor, OverloadMonitor, PacketLossMonitor, Problems, Reporter, Severity,
+    Subject, SynFloodMonitor, TableFullMonitor, TableLosses, condition, named,
 };
 
 use super::events::{about, summarize};
@@ -28,6 +28,7 @@ pub(crate) struct Monitors {
     /// When the services from Kubernetes last changed.
     kubernetes_changed_at: Option<Instant>,
     table_full: TableFullMonitor,
+    half_open: HalfOpenMonitor,
     syn_flood: SynFloodMonitor,
     overload: OverloadMonitor,
     packet_loss: PacketLossMonitor,
@@ -42,6 +43,7 @@ impl Monitors {
             service_reporter: problems.reporter(),
             kubernetes_changed_at: None,
             table_full: TableFullMonitor::new(problems),
+            half_open: HalfOpenMonitor::new(problems),
             syn_flood: SynFloodMonitor::new(problems),
             overload: OverloadMonitor::new(problems),
             packet_loss: PacketLossMonitor::new(problems),
@@ -52,17 +54,34 @@ impl Monitors {
         self.kubernetes_changed_at = Some(now);
     }
 
-    /// `excess` is the number of flows above the flow table's eviction threshold.
-    pub(super) fn check_counters(
+    /// Reports lost packets and SYN floods.
+    pub(super) fn check_counters(&mut self, now: Instant, counters: &Counters, kind: ForwarderKind) {
+        self.packet_loss.update(now, counters.drops[Drop::RingFull as usize], kind);
+        self.syn_flood.update(now, counters.syns_unrecorded);
+    }
+
+    /// Reports the tables that lack room, each with the service that fills it.
+    pub(super) fn check_tables(
         &mut self,
         now: Instant,
         counters: &Counters,
-        kind: ForwarderKind,
-        excess: usize,
+        file: &Config,
+        services: &[ServiceSpec],
+        core: &Control,
     ) {
-        self.packet_loss.update(now, counters.drops[Drop::RingFull as usize], kind);
-        self.table_full.update(now, counters.table_full, excess > 0);
-        self.syn_flood.update(now, counters.syns_unrecorded);
+        let name = |key: Option<ServiceKey>| {
+            services.iter().find(|service| Some(service.key()) == key).map(|service| service.name.clone())
+        };
+        let losses =
+            TableLosses { refused: counters.table_full, evicted: core.counters().broken_dormant_flows };
+        self.table_full.update(now, losses, core.is_nearly_full(), || name(core.largest_service()));
+        self.half_open.update(
+            now,
+            counters.half_open_evicted,
+            file.forwarder.max_half_open,
+            core.planner().has_sources(),
+            || name(core.largest_half_open_service()),
+        );
     }
 
     /// Returns true while replication is behind.

@@ -32,7 +32,7 @@ pub(in crate::daemon) async fn run(
         let status = counter.shared.status.load_full();
         let now = Instant::now();
         let findings = judge_services(now, &status.services, &status.overrides, reports);
-        reporter.report(now, findings.failures.into_iter().map(failure));
+        reporter.report(now, findings.failures.into_iter().map(|one| failure(one, &findings.retried)));
         for (service, backends) in findings.ejections {
             let _ = requests.send(Request::Eject(service, backends)).await;
         }
@@ -64,10 +64,19 @@ async fn collect(counter: &Arc<HandshakeCounter>, peers: &Peers) -> Reports {
     Reports { local: counter.local, own, refused, silent, peers, is_complete: missing.is_empty() }
 }
 
-fn failure(((service, backend), detail): ((String, Option<BackendKey>), String)) -> Condition {
+fn failure(
+    ((service, backend), detail): ((String, Option<BackendKey>), String),
+    retried: &BTreeSet<(String, BackendKey)>,
+) -> Condition {
     let failure = if let Some(backend) = backend {
         let about = (Code::BackendHandshakesFail, Subject::backend(&service, backend));
-        condition!(about, Severity::Warning, "handshakes with backend fail", detail, %service, %backend)
+        let failure =
+            condition!(about, Severity::Warning, "handshakes with backend fail", detail, %service, %backend);
+        if retried.contains(&(service.clone(), backend)) {
+            failure.while_clients_are_served()
+        } else {
+            failure
+        }
     } else {
         let about = (Code::ServiceHandshakesFail, Subject::service(&service));
         condition!(about, Severity::Warning, "handshakes with service fail", detail, %service)

@@ -12,12 +12,13 @@ use phalanx_forwarder::engine::TableLimits;
 use rand::RngExt as _;
 
 use crate::schedule::Change::{
-    Adopt, Arrivals, BackendAdd, BackendDrain, BackendFail, BackendIgnores, BackendRefuses, BackendRejects,
-    Burst, ChecksFail, Crash, CrashDaemon, Flood, ForgedReplies, ForgedRequests, Heal, Leave, ListenersCome,
-    ListenersGo, Rehash, ServersReset, StallDaemon, Start, StraySyns, Unplug,
+    Adopt, Arrivals, BackendAdd, BackendDrain, BackendFail, BackendIgnores, BackendPauses, BackendRefuses,
+    BackendRejects, Burst, ChecksFail, Crash, CrashDaemon, Crowd, Flood, ForgedReplies, ForgedRequests, Heal,
+    Leave, ListenersCome, ListenersGo, Rehash, ServersReset, StallDaemon, Start, StraySyns, Unplug,
 };
 use crate::schedule::{Change, Schedule};
 use crate::settings::{Settings, stream};
+use crate::world::traffic::Profile;
 
 /// The times at which clients start, the backends change, and the incident begins. By then the members' start and the
 /// change of backends no longer keep them from holding records back.
@@ -101,13 +102,31 @@ pub const TRIALS: [Trial; 16] = [
     },
 ];
 
+/// The beginning of the names of the trials with a small flow table, and with an idle timeout that makes pooled connections
+/// dormant.
+const FULL: &str = "full-table";
+
+/// The trials in which other clients fill the flow table beside idle connections.
+pub const FULL_TABLE_TRIALS: [Trial; 2] = [
+    Trial { name: "full-table,lookups", changes: |_| vec![(0, crowd(Profile::Lookup))] },
+    Trial { name: "full-table,short-connections", changes: |_| vec![(0, crowd(Profile::Short(1)))] },
+];
+
 /// A change that does nothing, this many milliseconds into the incident. A run can end there.
 const CHECKPOINT: (u64, Change) = (15_000, Heal);
 const RESTART: Duration = Duration::from_millis(500);
 const FORGED: &str = "forged";
+const BUSY_SERVERS: &str = "accept-queues-overflow";
 
 /// The trials of the rules by which source NAT follows its servers.
-pub const SOURCE_NAT_TRIALS: [Trial; 18] = [
+pub const SOURCE_NAT_TRIALS: [Trial; 19] = [
+    Trial {
+        name: BUSY_SERVERS,
+        changes: |_| {
+            let pauses = (0..6).map(|backend| (3_000, BackendPauses(backend, Duration::from_secs(3))));
+            pauses.chain([(3_000, Crowd(Profile::Submitting, 80, Duration::from_millis(5)))]).collect()
+        },
+    },
     Trial { name: "backend-ignores", changes: |_| vec![(0, BackendIgnores(1, Duration::from_secs(3_600)))] },
     Trial {
         name: "leave,backend-ignores",
@@ -191,11 +210,14 @@ pub const SOURCE_NAT_TRIALS: [Trial; 18] = [
 impl Trial {
     /// Looks up a trial by name.
     pub fn named(name: &str) -> Option<Self> {
-        TRIALS.into_iter().chain(SOURCE_NAT_TRIALS).find(|trial| trial.name == name)
+        TRIALS.into_iter().chain(FULL_TABLE_TRIALS).chain(SOURCE_NAT_TRIALS).find(|trial| trial.name == name)
     }
 
     /// Removes the random settings that would be a second fault, and applies the daemon's timeouts.
     pub fn settings(self, settings: Settings) -> Settings {
+        let is_table_small = self.name.starts_with(FULL);
+        // Forged replies must be able to race the daemon's reaction, and a burst's handshakes must overlap.
+        let is_slow = self.name.starts_with(FORGED) || self.name == BUSY_SERVERS;
         Settings {
             is_trial: true,
             sprays: self.name == SPRAYING,
@@ -204,19 +226,21 @@ impl Trial {
             scoring: Scoring::Rendezvous { key: settings.hash_seed.0 },
             site_rule: if settings.sites > 1 { SiteRule::Entry } else { SiteRule::Any },
             backends: [5, 2],
-            idle: Duration::from_secs(120),
+            idle: Duration::from_secs(if is_table_small { 20 } else { 120 }),
             linger: Duration::from_secs(60),
             reset_linger: Duration::from_secs(10),
             half_open: Duration::from_secs(10),
-            // Forged replies must be able to race the daemon's reaction.
-            latency: [100, if self.name.starts_with(FORGED) { 4_000 } else { 400 }]
-                .map(Duration::from_micros),
+            latency: [100, if is_slow { 4_000 } else { 400 }].map(Duration::from_micros),
             loss: [0.0; 2],
             duplicates: 0.0,
             caches: 0.0,
             replicate_syn: false,
             transfer_rate: 200_000,
-            limits: TableLimits { flows: 1 << 16, half_open: 1 << 14, cached: 1 << 14 },
+            limits: TableLimits {
+                flows: if is_table_small { 2_048 } else { 1 << 16 },
+                half_open: 1 << 14,
+                cached: 1 << 14,
+            },
             cramped: None,
             weights: 1,
             ..settings
@@ -242,6 +266,11 @@ impl Trial {
 
 fn arrivals(length: Duration) -> Change {
     Arrivals((length.as_millis() * ARRIVAL_RATE / 1_000) as usize, length)
+}
+
+/// Several times as many clients as a small flow table has room for.
+const fn crowd(profile: Profile) -> Change {
+    Crowd(profile, 12_000, Duration::from_secs(60))
 }
 
 /// A backend refuses a burst of SYNs that begins 100 ms into the incident.

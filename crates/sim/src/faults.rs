@@ -120,6 +120,10 @@ pub enum Fault {
     ProbeBelieved,
     /// With source NAT, the daemon does not see retransmitted SYNs.
     SilenceUnnoticed,
+    /// With source NAT, members reset a server that repeats its SYN-ACK after the client's FIN.
+    LateSynAckReset,
+    /// A flow table that is nearly full evicts only dormant connections.
+    OnlyDormantEvicted,
     /// Members claim version 0.5, so that none follows the servers. It is the negative control of those rules.
     OlderMember,
     /// One member takes the hash slot from the five-tuple although the service has affinity.
@@ -271,6 +275,8 @@ impl Fault {
             Self::RejectionIgnored => "rejection-ignored",
             Self::ProbeBelieved => "probe-believed",
             Self::SilenceUnnoticed => "silence-unnoticed",
+            Self::LateSynAckReset => "late-syn-ack-reset",
+            Self::OnlyDormantEvicted => "only-dormant-evicted",
             Self::OlderMember => "older-member",
             Self::AffinityIgnored => "affinity-ignored",
             Self::PinsIgnored => "pins-ignored",
@@ -316,6 +322,8 @@ impl Fault {
                 Self::RejectionIgnored,
                 Self::ProbeBelieved,
                 Self::SilenceUnnoticed,
+                Self::LateSynAckReset,
+                Self::OnlyDormantEvicted,
                 Self::OlderMember,
             ])
             .find(|fault| fault.name() == name)

@@ -305,6 +305,14 @@ impl FlowTable for SimForwarder {
         self.engine.visit_slice(cursor, visitor)
     }
 
+    fn visit_fullest(&self, cursor: ScanCursor, visitor: &mut dyn FnMut(&Record)) -> Option<ScanCursor> {
+        self.engine.visit_slice(cursor, &mut |record| {
+            if self.fault != Some(Fault::OnlyDormantEvicted) || record.is_dormant() {
+                visitor(record);
+            }
+        })
+    }
+
     fn half_open(&self) -> Vec<Record> {
         self.engine.half_open()
     }
@@ -412,10 +420,8 @@ impl Forwarder for SimForwarder {
             }
         }
         if self.fault == Some(Fault::SilenceUnnoticed) {
-            // Each SYN then looks like the first of another connection.
-            for event in events.iter_mut().filter(|event| event.kind == FlowEventKind::New) {
-                event.sequence ^= event.record.created_at as u32;
-            }
+            // The SYN itself still carries its record to the other holder.
+            events.retain(|event| event.kind != FlowEventKind::New);
         }
         let believed = match self.fault {
             Some(Fault::ResetBelieved) => Some(FlowEventKind::ServerReset),

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
-use phalanx_sim::aimed_trials::{SOURCE_NAT_TRIALS, TRIALS, Trial};
+use phalanx_sim::aimed_trials::{FULL_TABLE_TRIALS, SOURCE_NAT_TRIALS, TRIALS, Trial};
 use phalanx_sim::faults::Fault;
 use phalanx_sim::runner::{self, Options};
 use phalanx_sim::schedule::ROUND;
@@ -488,7 +488,8 @@ fn print_losses(cli: &Cli) {
 
 fn print_trials(cli: &Cli, options: Options) {
     println!("| trial | broken | longest stall | hand-offs per packet | seeds |\n|---|---|---|---|---|");
-    let all = TRIALS.into_iter().chain(SOURCE_NAT_TRIALS.into_iter().filter(|_| options.snat));
+    let own: &[Trial] = if options.snat { &SOURCE_NAT_TRIALS } else { &FULL_TABLE_TRIALS };
+    let all = TRIALS.into_iter().chain(own.iter().copied());
     for trial in cli.trial.map_or_else(|| all.collect(), |trial| vec![trial]) {
         let mut reports = Vec::new();
         let options = Options { trial: Some(trial), ..options };

@@ -10,6 +10,7 @@ use rand::{RngExt as _, seq::SliceRandom as _};
 use crate::catalog_schedule::CatalogChange;
 use crate::coordination_schedule::CoordinationChange;
 use crate::settings::{Settings, pick, stream};
+use crate::world::traffic::Profile;
 
 /// A change to the cluster, the network or the traffic. A change that does not apply, such as the crash of a dead
 /// member, is ignored, so that any part of a schedule can be removed.
@@ -65,6 +66,8 @@ pub enum Change {
     Burst(usize),
     /// This many connections open at random times during this period.
     Arrivals(usize, Duration),
+    /// Like [`Self::Arrivals`], but all clients have this profile.
+    Crowd(Profile, usize, Duration),
     /// Every open TCP connection gets another SYN, such as a late duplicate or a forged one.
     StraySyns,
     /// For this long, a SYN flood evicts each half-open record, on every member, before the next packet finds it.
@@ -75,6 +78,8 @@ pub enum Change {
     BackendRejects(usize, Duration),
     /// With source NAT, a backend drops new SYNs for this long, and passes its checks.
     BackendIgnores(usize, Duration),
+    /// With source NAT, a backend accepts no connection for this long, so its accept queue fills.
+    BackendPauses(usize, Duration),
     /// With source NAT, this many clients connect within a second, and only receive what their servers push.
     ListenersCome(usize),
     /// All those clients close their connections.
@@ -129,12 +134,12 @@ impl Change {
             Self::ChecksFail(_) => "checks failed",
             Self::BackendBack(_) => "backend back",
             Self::Rehash => "router rehash",
-            Self::Burst(_) | Self::Arrivals(..) | Self::ListenersCome(_) => "burst",
+            Self::Burst(_) | Self::Arrivals(..) | Self::Crowd(..) | Self::ListenersCome(_) => "burst",
             Self::ListenersGo => "listeners go",
             Self::StraySyns => "stray SYNs",
             Self::Flood(_) => "SYN flood",
             Self::BackendRefuses(..) | Self::BackendRejects(..) => "backend refuses",
-            Self::BackendIgnores(..) => "backend ignores",
+            Self::BackendIgnores(..) | Self::BackendPauses(..) => "backend ignores",
             Self::ServersReset => "servers reset",
             Self::ForgedReplies | Self::ForgedRequests => "forged segments",
             Self::Surrounding(_) => "surroundings",
@@ -180,11 +185,15 @@ impl fmt::Display for Change {
             Self::Rehash => write!(f, "the router rehashes all flows"),
             Self::Burst(flows) => write!(f, "{flows} connections are opened"),
             Self::Arrivals(flows, time) => write!(f, "{flows} connections are opened within {time:?}"),
+            Self::Crowd(profile, flows, time) => {
+                write!(f, "{flows} clients ({profile:?}) come within {time:?}")
+            }
             Self::StraySyns => write!(f, "every connection gets another SYN"),
             Self::Flood(time) => write!(f, "a SYN flood evicts half-open records for {time:?}"),
             Self::BackendRefuses(backend, time) => write!(f, "b{backend} refuses SYNs for {time:?}"),
             Self::BackendRejects(backend, time) => write!(f, "b{backend} rejects SYNs by ICMP for {time:?}"),
             Self::BackendIgnores(backend, time) => write!(f, "b{backend} drops SYNs for {time:?}"),
+            Self::BackendPauses(backend, time) => write!(f, "b{backend} accepts no connection for {time:?}"),
             Self::ListenersCome(flows) => write!(f, "{flows} clients connect, and only listen"),
             Self::Surrounding(change) => change.fmt(f),
             Self::ListenersGo => write!(f, "the listening clients close"),

@@ -185,7 +185,10 @@ fn is_mistaken_for_previous_connection(world: &World, packet: &Packet) -> bool {
 }
 
 fn is_trouble(change: &Change) -> bool {
-    !matches!(change, Change::Rehash | Change::Burst(_) | Change::Arrivals(..) | Change::StraySyns)
+    !matches!(
+        change,
+        Change::Rehash | Change::Burst(_) | Change::Arrivals(..) | Change::Crowd(..) | Change::StraySyns
+    )
 }
 
 impl Sticky {

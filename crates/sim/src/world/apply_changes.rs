@@ -8,6 +8,7 @@ use rand::RngExt as _;
 
 use super::World;
 use super::event::{Event, Reply};
+use super::server_behaviour::AcceptQueue;
 use crate::faults::Fault;
 use crate::schedule::Change;
 use crate::settings::{Balancer, stream};
@@ -162,6 +163,10 @@ impl World {
             Change::BackendIgnores(backend, length) => {
                 self.backends[backend].ignores_until = self.now + length
             }
+            Change::BackendPauses(backend, length) => {
+                self.backends[backend].accept_queue = AcceptQueue::paused_until(self.now + length);
+            }
+            Change::Crowd(profile, count, spread) => self.open_with(Some(profile), count, spread),
             Change::ListenersCome(count) => self.open_listeners(count),
             Change::ListenersGo => self.close_listeners(),
             Change::ServersReset => self.reset_at_servers(),

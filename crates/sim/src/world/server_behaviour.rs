@@ -32,6 +32,33 @@ pub(super) enum Firewall {
     Rejecting,
 }
 
+/// The length of a server's accept queue.
+const BACKLOG: usize = 4;
+
+/// The connections that a paused server has not accepted yet.
+///
+/// While the queue is full, the server drops SYNs and the segments that would complete a handshake, as Linux does. It repeats its
+/// SYN-ACKs meanwhile.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct AcceptQueue {
+    paused_until: Duration,
+    waiting: usize,
+}
+
+impl AcceptQueue {
+    pub(super) const fn paused_until(paused_until: Duration) -> Self {
+        Self { paused_until, waiting: 0 }
+    }
+
+    pub(super) fn is_full(&self, now: Duration) -> bool {
+        now < self.paused_until && self.waiting >= BACKLOG
+    }
+
+    pub(super) const fn push(&mut self) {
+        self.waiting += 1;
+    }
+}
+
 /// The time in which members learn that a server has closed its socket, and in which a client gets an answer.
 const PROMPTLY: Duration = Duration::from_secs(4);
 

@@ -8,7 +8,8 @@ use std::time::Duration;
 use phalanx_flow::key::TCP;
 use phalanx_flow::nat::Endpoint;
 use phalanx_flow::packet::{PacketKind, tcp_flags};
-use phalanx_flow::{Arrival, BackendIndex, FlowKey, Verdict};
+use phalanx_flow::{Arrival, BackendIndex, FlowKey, FlowState, Verdict};
+use phalanx_forwarder::FlowTable as _;
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 
@@ -18,6 +19,7 @@ use super::node::backend_id;
 use super::router::mix;
 use super::server_behaviour::{Firewall, SERVER_FIN};
 use super::traffic::Profile;
+use crate::faults::Fault;
 
 /// The interval at which a server sends on an open connection without being asked.
 const PUSH_EVERY: Duration = Duration::from_secs(4);
@@ -82,7 +84,8 @@ impl World {
         let refusal =
             self.backends[backend].refusal.filter(|(_, until)| now < *until).map(|(reply, _)| reply);
         let firewall = self.firewall(backend);
-        let is_ignoring = now < self.backends[backend].ignores_until;
+        let is_queue_full = self.backends[backend].accept_queue.is_full(now);
+        let is_ignoring = is_queue_full || now < self.backends[backend].ignores_until;
         let sockets = &mut self.backends[backend].sockets;
         let socket =
             sockets.get(&source).copied().filter(|socket| socket.until.is_none_or(|until| now < until));
@@ -147,7 +150,11 @@ impl World {
                 return false;
             }
             _ if is_current && self.flows[flow].established.is_none() => {
+                if is_queue_full {
+                    return false;
+                }
                 sockets.insert(source, Socket { flow, life, until: None });
+                self.backends[backend].accept_queue.push();
                 self.schedule_push(backend, source, flow, life);
             }
             _ => {}
@@ -212,7 +219,13 @@ impl World {
     pub(super) fn segment_at_member(&mut self, node: usize, segment: Segment, arrival: &Arrival) {
         let Some(forwarder) = self.nodes[node].forwarder.clone() else { return };
         let Segment { flow, life, backend, to, sequence, reply, stray } = segment;
-        let decision = forwarder.decide(&self.parsed_segment(&segment), arrival);
+        let mut decision = forwarder.decide(&self.parsed_segment(&segment), arrival);
+        if self.settings.fault == Some(Fault::LateSynAckReset)
+            && (reply, decision.verdict) == (Some(Reply::SynAck), Verdict::ToClient)
+            && forwarder.get(&decision.key).is_some_and(|record| record.state == FlowState::Closing)
+        {
+            decision.verdict = Verdict::Reset(BackendIndex::NONE);
+        }
         if decision.event.is_some() {
             self.tick_soon(node);
         }

@@ -15,7 +15,7 @@ use rand::rngs::StdRng;
 use super::World;
 use super::event::{Event, Kind, Packet, Reply};
 use super::node::{TCP_PORT, UDP_PORT, VIP_V4, VIP_V6};
-use super::server_behaviour::{FORGED, LAST_ACK, SERVER_FIN};
+use super::server_behaviour::{AcceptQueue, FORGED, LAST_ACK, SERVER_FIN};
 use super::source_nat::{Segment, Socket, Source};
 use crate::forwarder::Sent;
 use crate::settings::pick;
@@ -66,8 +66,12 @@ pub enum Profile {
     Silent,
     /// Sends nothing after the handshake, while its server pushes data, as to a subscriber.
     Listening,
+    /// Sends a line and its FIN right after the handshake, without waiting for the server.
+    Submitting,
     /// Sends UDP datagrams at this interval.
     Datagrams(Duration),
+    /// Sends two UDP datagrams, as a DNS client does.
+    Lookup,
 }
 
 /// The state of a client's connection.
@@ -182,6 +186,8 @@ pub struct Backend {
     pub(super) refusal: Option<(Reply, Duration)>,
     /// With source NAT, it drops new SYNs until this time.
     pub(super) ignores_until: Duration,
+    /// With source NAT, its accept queue.
+    pub(super) accept_queue: AcceptQueue,
     /// With source NAT, its sockets by their peer.
     pub(super) sockets: BTreeMap<Source, Socket>,
 }
@@ -189,6 +195,11 @@ pub struct Backend {
 impl World {
     /// Opens `count` connections over the next `spread`.
     pub(super) fn open(&mut self, count: usize, spread: Duration) {
+        self.open_with(None, count, spread);
+    }
+
+    /// Like [`Self::open`]. Without a `profile`, each client draws its own.
+    pub(super) fn open_with(&mut self, profile: Option<Profile>, count: usize, spread: Duration) {
         for _ in 0..count {
             let number = self.flows.len() as u32;
             let [_, a, b, c] = number.to_be_bytes();
@@ -208,12 +219,12 @@ impl World {
             } else {
                 [Ipv4Addr::new(100, a, b, c), VIP_V4].map(IpAddr::V4)
             };
-            let profile = match self.profile() {
+            let profile = match profile.unwrap_or_else(|| self.profile()) {
                 Profile::Datagrams(_) if self.settings.snat => Profile::Resetting(2),
                 profile => profile,
             };
             let (protocol, service) = match profile {
-                Profile::Datagrams(_) => (phalanx_flow::key::UDP, UDP_PORT),
+                Profile::Datagrams(_) | Profile::Lookup => (phalanx_flow::key::UDP, UDP_PORT),
                 _ => (phalanx_flow::key::TCP, TCP_PORT),
             };
             let Some(key) = FlowKey::new(protocol, (client, port), (address, service)) else {
@@ -339,7 +350,7 @@ impl World {
             return self.client_timer(flow, pause);
         }
         match (entry.phase, entry.profile) {
-            (Phase::Opening, Profile::Datagrams(_)) => {
+            (Phase::Opening, Profile::Datagrams(_) | Profile::Lookup) => {
                 if entry.waiting_since.is_some() {
                     self.queries_repeated_at.push(self.now);
                 }
@@ -350,6 +361,15 @@ impl World {
                 self.end_connection(flow)
             }
             (Phase::Open, Profile::Datagrams(_)) => self.send_new(flow, Kind::Datagram),
+            (Phase::Open, Profile::Lookup) => {
+                entry.phase = Phase::Over;
+                let sequence = entry.sequence + 1;
+                self.send(flow, Kind::Datagram, sequence);
+            }
+            (Phase::Open, Profile::Submitting) => {
+                entry.phase = Phase::Closing;
+                self.send_new(flow, Kind::Fin);
+            }
             (Phase::Open, Profile::Short(count) | Profile::Reusing(count)) if entry.sent > count => {
                 entry.phase = Phase::Closing;
                 self.send_new(flow, Kind::Fin);
@@ -811,7 +831,9 @@ impl World {
             Profile::Steady(_) if self.settings.pauses && self.traffic.random_ratio(1, 16) => {
                 self.settings.idle.mul_f64(self.traffic.random_range(0.75..0.98))
             }
-            Profile::Waiting(_) if self.flows[flow].phase == Phase::Open => Duration::ZERO,
+            Profile::Waiting(_) | Profile::Submitting if self.flows[flow].phase == Phase::Open => {
+                Duration::ZERO
+            }
             Profile::Steady(every)
             | Profile::HalfClosed(every)
             | Profile::Datagrams(every)

@@ -58,3 +58,13 @@ fn young_flows_break_without_the_lost_members_slot_table() {
 fn crash_while_the_checks_disagree_breaks_connections_only_if_a_failed_check_is_ignored() {
     assert_breaks_only_with(Fault::FailedCheckIgnored, "checks-fail+crash", 0, Options::default());
 }
+
+#[test]
+fn lookups_that_fill_the_flow_table_break_no_idle_connection() {
+    assert_breaks_only_with(Fault::OnlyDormantEvicted, "full-table,lookups", 0, Options::default());
+}
+
+#[test]
+fn short_connections_that_fill_the_flow_table_break_no_idle_connection() {
+    assert_breaks_only_with(Fault::OnlyDormantEvicted, "full-table,short-connections", 0, Options::default());
+}

@@ -32,7 +32,7 @@ fn no_client_sees_a_refusal_or_waits_and_the_copy_only_saves_time() {
     };
     let counts = outcome(None);
     // The trial has so few rows that a SYN occasionally finds all sources of its row occupied.
-    assert!(counts.refused == 0 && counts.late == 0 && counts.crowded <= 3, "{counts:?}");
+    assert!(counts.refused == 0 && counts.late == 0 && counts.crowded <= 2, "{counts:?}");
     let counts = outcome(Some(Fault::SynCopyLost));
     assert!(counts.refused == 0 && counts.late > 20, "{counts:?}");
     assert!(outcome(Some(Fault::OlderMember)).refused > 0);
@@ -63,8 +63,18 @@ fn forged_segments_end_no_connection_that_older_members_keep() {
     for fault in [Fault::ResetBelieved, Fault::FinNotCompared] {
         assert!(broken("forged-replies", Some(fault)) > 0, "{}", fault.name());
     }
-    // A RST in the client's name ends an idle record in every release.
-    assert!(broken("forged-both-ways", None) <= broken("forged-both-ways", Some(Fault::OlderMember)));
+    // In every release, a RST in the client's name ends a connection that then stays silent for `reset_linger`, and no other.
+    let linger_ends = Duration::from_secs(109);
+    let early_and_late = |fault| {
+        let report = run("forged-both-ways", fault, None);
+        let late = report.broken_since(linger_ends);
+        (report.broken_at.len() as u64 - late, late)
+    };
+    for fault in [None, Some(Fault::OlderMember)] {
+        let (early, late) = early_and_late(fault);
+        assert!(early == 0 && late > 0, "{fault:?}: {early} early, {late} late");
+    }
+    assert!(early_and_late(Some(Fault::ResetBelieved)).0 > 0);
 }
 
 #[test]
@@ -166,4 +176,11 @@ fn clients_of_a_silent_server_are_served_by_another() {
         assert!(report.sources.late > 10, "{name}: {:?}", report.sources);
     }
     assert_eq!(run("backend-ignores", Some(Fault::SilenceUnnoticed), None).sources.late, 0);
+}
+
+#[test]
+fn clients_that_close_before_a_busy_server_accepts_them_are_served() {
+    let report = run("accept-queues-overflow", None, None);
+    assert_eq!((report.broken_at.len(), report.foreign_segments), (0, 0));
+    assert!(broken("accept-queues-overflow", Some(Fault::LateSynAckReset)) > 5);
 }

@@ -56,6 +56,8 @@ fn member_yields_to_a_tc_program_that_returns_to_the_front() {
             let problems = site.daemons.ask(holder, "/v1/problems").to_string();
             problems.contains("the tcx program agent") && problems.contains("has taken over")
         });
+        // Until the VIP has moved, clients are served only in the moments after the holder has reattached its program.
+        within(SOON, PERIOD, "the VIP moves", || site.holder() != holder);
         within(SOON, PERIOD, "clients are served", || site.is_served());
         assert!((0..5).all(|_| site.is_served()));
         is_done.store(true, Ordering::Relaxed);

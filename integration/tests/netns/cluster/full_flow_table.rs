@@ -1,8 +1,11 @@
 //! Tests a cluster whose flow tables are full.
 
+use std::net::UdpSocket;
+use std::ops::Range;
+use std::thread::sleep;
 use std::time::Duration;
 
-use phalanx_integration::{SMALL_TABLE, at, deviating, lossless, run, site};
+use phalanx_integration::{FLOWS, SMALL_TABLE, Site, answers, at, deviating, lossless, run, site, until};
 use phalanx_lab::{Action, LabOptions};
 
 const CONNECTIONS: u32 = 2200;
@@ -40,4 +43,61 @@ fn full_flow_table_evicts_no_established_flow() {
     assert!(share > 0.1, "those in the table deviate and live: {full}");
     // Negative control: no connection breaks if the flow table has room for all flows.
     lossless(few_requests(SMALL_TABLE));
+}
+
+#[test]
+fn lookups_yield_to_idle_connections_and_sessions_that_displace_them_are_named() {
+    let mut site = Site::builder(2).build();
+    MAX_FLOWS.clone_into(&mut site.file.forwarder_lines);
+    for backend in 0..2 {
+        site.serve(backend, 80);
+        site.serve(backend, 53);
+    }
+    site.start(
+        &(site.service("pool", 80, "idle_timeout = \"2s\"") + &site.service("dns", 53, "protocol = \"udp\"")),
+    );
+    let pool = site.connect(80);
+    let backends = answers(&pool);
+    // Half of the connections now depend on their records.
+    site.run_ok(1, &["drain", "pool", &site.backend_address(1)]);
+    let is_dormant = |id| site.metric(id, "phalanx_dormant_flows", "") as usize == FLOWS;
+    until("the pool is dormant", || site.ids().all(is_dormant));
+
+    send_datagrams(&site, 10_000..12_500, Duration::from_millis(5));
+    until("lookups are evicted", || {
+        site.ids().any(|id| site.metric(id, "phalanx_flows_evicted_total", "") > 0.0)
+    });
+    assert!(!site.problem_codes().contains("flow_table_full"));
+    assert_eq!(answers(&pool), backends);
+
+    // Negative control: flows that last for seconds are sessions, which keep their records.
+    let mut first_port = 20_000;
+    until("the service that fills the table is named", || {
+        for _ in 0..6 {
+            send_datagrams(&site, first_port..first_port + 300, Duration::from_millis(1));
+        }
+        first_port += 300;
+        let problems = site.ask(1, "/v1/problems")["problems"].as_array().cloned().expect("a list");
+        problems.iter().any(|problem| {
+            let detail = problem["detail"].to_string();
+            problem["code"] == "flow_table_full"
+                && problem["severity"] == "critical"
+                && detail.contains("service dns")
+        })
+    });
+}
+
+/// Sends two datagrams to the service `dns` from each port, with a pause after each port.
+fn send_datagrams(site: &Site, ports: Range<u16>, pause: Duration) {
+    let server = site.vip(53);
+    let send = || {
+        for port in ports {
+            let socket = UdpSocket::bind(("0.0.0.0", port)).expect("a port");
+            for _ in 0..2 {
+                socket.send_to(&[0], server).expect("a datagram");
+            }
+            sleep(pause);
+        }
+    };
+    site.client().enter(send).expect("the client's namespace");
 }

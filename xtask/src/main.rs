@@ -120,6 +120,8 @@ enum Bench {
     Kubernetes,
     /// Stalls of keepalived with HAProxy under the faults of the README's pair. Needs root, nft and both programs.
     Proxies,
+    /// The share of SYNs that find no free source at the capacity of source NAT, with one and with ten backends.
+    Sources,
     /// What each `owner_site` costs a client whose VIP and backend are at its own site. Needs root.
     Wan,
 }
@@ -216,9 +218,10 @@ fn bench(root: &Path, which: Bench, arguments: &[String]) -> Result<()> {
         Bench::Services => "services",
         Bench::Kubernetes => "kubernetes_scale",
         Bench::Proxies => "proxies",
+        Bench::Sources => "sources",
         Bench::Wan => "wan",
     };
-    let starts_daemons = !matches!(which, Bench::Proxies | Bench::Xdp);
+    let starts_daemons = !matches!(which, Bench::Proxies | Bench::Sources | Bench::Xdp);
     if starts_daemons && !arguments.iter().any(|argument| argument.starts_with("--program")) {
         let features = if matches!(which, Bench::Kubernetes) { &release::FEATURES[..] } else { &[] };
         execute(cargo(root, &["build", "--release", "-p", "phalanx", "--bin", "phalanx"]).args(features))?;

@@ -1,9 +1,9 @@
 //! Keeps the host's firewall from resetting health checks.
 //!
 //! Checks leave through a packet socket, so connection tracking does not know them. A firewall that rejects unknown
-//! packets with a RST then aborts each check at the backend. Packet sockets receive a reply before netfilter does, so an
-//! nftables table that drops the replies ahead of all other chains prevents this. The table only drops, and only
-//! packets that the kernel would discard anyway (see [`super::ports`]).
+//! packets with a RST then aborts each check at the backend. Packet sockets receive a reply before the hook `input`
+//! does, so an nftables table that drops the replies ahead of that hook's other chains prevents this. The table only drops,
+//! and only packets that the kernel would discard anyway (see [`super::ports`]).
 //!
 //! The table belongs to its netlink socket (`NFT_TABLE_F_OWNER`, Linux 5.12): `nft flush ruleset` leaves it alone, and
 //! the kernel deletes it when the process ends. The constants are from `linux/netfilter/nf_tables.h`.
@@ -17,7 +17,7 @@ use super::FIRST_PORT;
 
 const CHAIN: &str = "replies";
 
-/// Ahead of defragmentation (-400), the raw table (-300) and connection tracking (-200).
+/// Ahead of the host's own chains.
 const PRIORITY: i32 = -450;
 
 const NFT_TABLE_F_OWNER: u32 = 2;
@@ -42,7 +42,8 @@ impl ReplyFilter {
             libc::NFT_MSG_NEWTABLE,
             &[text(1, &filter.table), number(2, NFT_TABLE_F_OWNER as i32)],
         )?;
-        let hook = nested(4, &[number(1, libc::NF_INET_PRE_ROUTING), number(2, PRIORITY)]);
+        // With `br_netfilter`, `prerouting` runs before a bridge's packet sockets, and would keep the replies from them too.
+        let hook = nested(4, &[number(1, libc::NF_INET_LOCAL_IN), number(2, PRIORITY)]);
         filter.request(
             libc::NFT_MSG_NEWCHAIN,
             &[text(1, &filter.table), text(3, CHAIN), hook, text(7, "filter")],

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use crate::nftables::{Chain, Expression, OwnedTable, compare, has_destination, meta, payload, verdict};
 use crate::{Mac, Result};
 
-/// Before `raw` (-300), so that connection tracking and destination NAT do not see a dropped packet.
+/// Before the host's own chains, which may reject a packet with a RST.
 const PRIORITY: i32 = -310;
 
 /// The offsets of the addresses in an Ethernet header.
@@ -77,7 +77,8 @@ fn chain(wanted: &SenderRules) -> Chain {
             rules.push(rule);
         }
     }
-    Chain { name: "prerouting", kind: "filter", hook: libc::NF_INET_PRE_ROUTING, priority: PRIORITY, rules }
+    // With `br_netfilter`, `prerouting` runs before a bridge's tc hook and packet sockets, and would drop their packets too.
+    Chain { name: "input", kind: "filter", hook: libc::NF_INET_LOCAL_IN, priority: PRIORITY, rules }
 }
 
 fn has_mac(offset: i32, mac: Mac) -> Vec<Expression> {

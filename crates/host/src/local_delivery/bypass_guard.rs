@@ -2,7 +2,8 @@
 //!
 //! Another tc program may attach in front of the forwarder's, and accept packets. The host has the VIP, so its kernel would
 //! reset the connections of the other servers. No tc program can bypass netfilter, so a table there drops the frames that the
-//! forwarder would have taken: those to a service's ports that no member has sent.
+//! forwarder would have taken: those to a service's ports that no member has sent. The table is at the hook `input`, so it
+//! misses the packets that destination NAT has translated.
 
 use phalanx_config::Config;
 use phalanx_netlink::{Mac, Netlink, Ports, SenderFilter, SenderRules};

@@ -1,5 +1,6 @@
 //! Method `snat` with servers on the members' own hosts, which listen only on their own addresses.
 
+mod bridges;
 mod patroni;
 mod recipes;
 

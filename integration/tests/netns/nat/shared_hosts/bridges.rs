@@ -1,0 +1,89 @@
+//! Machines whose interface is a bridge, as on a hypervisor or a container host. A bridge has no native XDP.
+
+use std::io::{Read as _, Write as _};
+use std::net::SocketAddr;
+
+use phalanx_integration::builder::{add_address, bridge};
+use phalanx_integration::network::FAMILIES;
+use phalanx_integration::server::Server;
+use phalanx_integration::{ip, nft, until};
+use phalanx_lab::netns::Netns;
+
+use super::{EACH, Machines, on_members};
+use crate::nat::echo::{Connection, start_server};
+
+/// The VIP and port of [`floating_ip`].
+const FLOATING: ([u8; 4], u16) = ([10, 0, 1, 101], 80);
+
+/// Builds machines whose `eth0` is a bridge with the port `uplink`. `br_netfilter` is off.
+fn bridged(count: u32) -> Machines {
+    let site = Machines::new(count);
+    for id in site.daemons.ids() {
+        let host = site.host(id);
+        for command in ["address flush dev eth0", "link set eth0 down", "link set eth0 name uplink"] {
+            ip(host, command);
+        }
+        bridge((host, "eth0"), Some(&format!("02:00:00:00:01:{id:02x}")));
+        ip(host, "link set uplink master eth0 up");
+        for family in FAMILIES {
+            add_address((host, "eth0"), family.member(id));
+            ip(host, &format!("route replace default via {}", family.router()));
+        }
+        set_bridge_netfilter(host, "0");
+    }
+    site
+}
+
+fn set_bridge_netfilter(host: &Netns, value: &str) {
+    let names = ["net/bridge/bridge-nf-call-iptables", "net/bridge/bridge-nf-call-ip6tables"];
+    host.sysctl(&names.map(|name| (name, value))).expect("br_netfilter");
+}
+
+/// Starts a service on the members, with these further lines, and returns its servers.
+fn floating_ip(site: &mut Machines, lines: &str) -> Vec<Server> {
+    let any = SocketAddr::from(([0, 0, 0, 0], FLOATING.1));
+    let servers = site.daemons.ids().map(|id| start_server(site.host(id), any)).collect();
+    site.daemons.ids().for_each(|id| set_bridge_netfilter(site.host(id), "1"));
+    site.start(&on_members("l2", FLOATING.0[3], lines));
+    servers
+}
+
+#[test]
+fn floating_ip_serves_clients_with_bridge_netfilter() {
+    let mut site = bridged(2);
+    let _servers = floating_ip(&mut site, "health = { kind = \"tcp\" }");
+    for id in site.daemons.ids() {
+        until("the member guards its server", || nft(site.host(id), "list tables").contains("phalanx-guard"));
+    }
+    for _ in 0..2 * EACH {
+        Connection::connect(&site.network.client, FLOATING.into()).0.assert_echoes(100, "a client");
+    }
+}
+
+#[test]
+fn checks_that_are_hidden_from_the_firewall_pass_with_bridge_netfilter() {
+    let mut site = bridged(1);
+    set_bridge_netfilter(site.host(1), "1");
+    let backend = site.network.add_host(21);
+    backend
+        .sysctl(&[("net/ipv4/conf/all/arp_ignore", "1"), ("net/ipv4/conf/all/arp_announce", "2")])
+        .unwrap();
+    ip(&backend, "address add 10.0.1.101/32 dev lo");
+    let _server = Server::start(&backend, FLOATING.into(), |mut stream| {
+        let _ = stream.read(&mut [0; 512])?;
+        stream.write_all(b"HTTP/1.0 200 OK\r\n\r\n")
+    });
+    site.start(
+        "[[service]]\nname = \"web\"\naddress = \"10.0.1.101\"\nport = 80\nmethod = \"l2\"\n\
+         backend = [{ address = \"10.0.1.21\" }]\n\
+         health = { kind = \"http\", interval = \"100ms\", timeout = \"500ms\" }\n",
+    );
+    let rule =
+        "type filter hook input priority 0; tcp dport 80 tcp flags & psh == psh reject with tcp reset;";
+    nft(&backend, &format!("table ip restart {{ chain input {{ {rule} }}; }}"));
+    until("a check is interrupted", || nft(site.host(1), "list tables").contains("phalanx_checks"));
+    let passed = || site.daemons.metric(1, "phalanx_health_checks_total", "good");
+    let before = passed();
+    nft(&backend, "delete table ip restart");
+    until("checks pass again", || passed() >= before + 5.0);
+}

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use aya::Ebpf;
 use ipnet::IpNet;
 use phalanx_forwarder::Plan;
-use phalanx_netlink::{Family, Lookup, MAIN_TABLE, Netlink, Route, RouteKind};
+use phalanx_netlink::{Family, Link, Lookup, MAIN_TABLE, Netlink, Route, RouteKind, bridges_call_netfilter};
 
 use crate::abi::{ClientRoute, MAX_CLIENT_ROUTES, MAX_INTERFACE_MACS, Prefix, TO_HOST};
 use crate::map_syscalls::Map;
@@ -51,6 +51,8 @@ pub(crate) struct ClientRoutes {
     too_many_at: HashMap<u8, Instant>,
     /// The IP versions for which the daemon sends most replies.
     unrouted: BTreeSet<u8>,
+    /// The sysctls of `br_netfilter` at the last update.
+    bridge_sysctls: [Option<bool>; 2],
 }
 
 impl ClientRoutes {
@@ -65,11 +67,18 @@ impl ClientRoutes {
             written_macs: HashMirror::default(),
             too_many_at: HashMap::new(),
             unrouted: BTreeSet::new(),
+            bridge_sysctls: bridge_sysctls(),
         }))
+    }
+
+    /// Returns true if `br_netfilter` was loaded or switched since the last update. No event reports that.
+    pub(crate) fn has_bridge_netfilter_changed(&self) -> bool {
+        self.bridge_sysctls != bridge_sysctls()
     }
 
     /// Copies the routes of the IP versions that have NAT backends, and IP forwarding off on one of `interfaces`.
     pub(crate) fn update(&mut self, plan: &Plan, interfaces: &[String]) -> io::Result<()> {
+        self.bridge_sysctls = bridge_sysctls();
         let translated = plan.backends.iter().filter(|backend| backend.id.is_translated());
         let mut versions: BTreeSet<u8> = translated.map(|backend| backend.id.family).collect();
         let own = self.own_addresses(plan, &versions, interfaces)?;
@@ -105,7 +114,7 @@ impl ClientRoutes {
     }
 
     /// Returns the addresses of `interfaces` that have one of the IP `versions`. It leaves IPv4 to the daemon if the
-    /// reverse path filter may drop a reply.
+    /// reverse path filter may drop a reply, and both versions on a bridge with `br_netfilter`.
     fn own_addresses(
         &mut self,
         plan: &Plan,
@@ -115,11 +124,18 @@ impl ClientRoutes {
         if versions.is_empty() {
             return Ok(Vec::new());
         }
-        let links = interfaces.iter().filter_map(|name| self.netlink.link(name).ok());
-        let indexes: Vec<u32> = links.map(|link| link.index).collect();
+        let links: Vec<Link> = interfaces.iter().filter_map(|name| self.netlink.link(name).ok()).collect();
+        let indexes: Vec<u32> = links.iter().map(|link| link.index).collect();
         let passes_ipv4 = indexes.iter().all(|index| self.passes_reverse_path(plan, *index));
         let mut addresses = self.netlink.addresses().map_err(io::Error::other)?;
         addresses.retain(|own| indexes.contains(&own.index) && (passes_ipv4 || own.address.is_ipv6()));
+        for family in [Family::V4, Family::V6] {
+            // Connection tracking runs before the program there, and would never see the translated reply. The daemon's
+            // path works on any interface, so an error selects it too.
+            if links.iter().any(|link| self.netlink.has_bridge_netfilter(link, family).unwrap_or(true)) {
+                addresses.retain(|own| Family::of(own.address) != family);
+            }
+        }
         let keys = addresses.iter().map(|own| Prefix {
             protocol: if own.address.is_ipv4() { 4 } else { 6 },
             ..prefixes::network(0, &own.address.into())
@@ -164,6 +180,10 @@ impl ClientRoutes {
             links.iter().filter(|link| link.running && !link.loopback).map(|link| (link.index, link.mtu));
         Ok(Some(by_prefix(&routes, &mtus.collect())))
     }
+}
+
+fn bridge_sysctls() -> [Option<bool>; 2] {
+    [Family::V4, Family::V6].map(bridges_call_netfilter)
 }
 
 /// The sysctl that allows forwarding from an interface.

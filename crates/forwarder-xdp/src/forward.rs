@@ -123,6 +123,9 @@ impl Forwarder for XdpForwarder {
                 lock(&self.bypass).note(Instant::now(), rivals.join(", "));
             }
         }
+        if self.client_routes.as_ref().is_some_and(|routes| lock(routes).has_bridge_netfilter_changed()) {
+            self.follow_routes();
+        }
         Vec::new()
     }
 

@@ -10,6 +10,7 @@
 //! names change with every release.
 
 mod address;
+mod bridge_netfilter;
 mod change_monitor;
 pub mod classic_bpf;
 mod discovery;
@@ -42,6 +43,7 @@ mod tunnel_sockets;
 mod xdp_features;
 
 pub use address::Address;
+pub use bridge_netfilter::bridges_call_netfilter;
 pub use change_monitor::{Changes, Monitor, Waker};
 pub use classic_bpf::BpfInstruction;
 pub use discovery::{DiscoveryPacket, DiscoverySocket};

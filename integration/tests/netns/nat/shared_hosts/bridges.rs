@@ -2,6 +2,7 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use phalanx_integration::builder::{add_address, bridge};
 use phalanx_integration::network::FAMILIES;
@@ -9,11 +10,21 @@ use phalanx_integration::server::Server;
 use phalanx_integration::{ip, nft, until};
 use phalanx_lab::netns::Netns;
 
-use super::{EACH, Machines, on_members};
+use super::{EACH, Machines, assert_alive, on_members, open_to, services, vip};
 use crate::nat::echo::{Connection, start_server};
 
 /// The VIP and port of [`floating_ip`].
 const FLOATING: ([u8; 4], u16) = ([10, 0, 1, 101], 80);
+
+/// Admits no TCP segment that connection tracking does not know, except to the servers.
+const STATEFUL_FIREWALL: &str = "table inet host {
+    chain input {
+        type filter hook input priority 0;
+        ct state established,related accept
+        iifname lo accept
+        tcp dport != 5432 drop
+    }
+}";
 
 /// Builds machines whose `eth0` is a bridge with the port `uplink`. `br_netfilter` is off.
 fn bridged(count: u32) -> Machines {
@@ -86,4 +97,28 @@ fn checks_that_are_hidden_from_the_firewall_pass_with_bridge_netfilter() {
     let before = passed();
     nft(&backend, "delete table ip restart");
     until("checks pass again", || passed() >= before + 5.0);
+}
+
+#[test]
+fn host_reaches_a_vip_with_source_nat_through_its_stateful_firewall() {
+    let mut site = bridged(2);
+    let _servers = site.serve();
+    nft(site.host(1), STATEFUL_FIREWALL);
+    site.start(&services(&[12], ""));
+    let host = site.host(1);
+    let until_all_connect = |what: &str| {
+        let connects = |family| host.connect(vip(family), Duration::from_millis(500)).is_ok();
+        until(what, || FAMILIES.repeat(2 * EACH).into_iter().all(connects));
+    };
+    let connections = open_to(host, 12);
+
+    set_bridge_netfilter(host, "1");
+    until_all_connect("all bridges call netfilter");
+    assert_alive(&connections, 20_000, "all bridges call netfilter");
+
+    set_bridge_netfilter(host, "0");
+    ip(host, "link set eth0 type bridge nf_call_iptables 1 nf_call_ip6tables 1");
+    // The member reads the sysctls every second.
+    std::thread::sleep(Duration::from_millis(1500));
+    until_all_connect("only this bridge calls netfilter");
 }

@@ -70,7 +70,7 @@ pub use socket::Netlink;
 pub use socket_option::{set_option, set_receive_buffer, set_send_buffer};
 pub use stacked_interfaces::{nics, stack};
 pub use tc::{BpfFilter, Filter};
-pub use tcx::{AttachedProgram, LoadedProgram, Tcx, TcxLink};
+pub use tcx::{AttachedProgram, LoadedProgram, Tcx, TcxLink, has_tcx_on_egress};
 pub use tun::Tun;
 pub use tunnel_sockets::{Decapsulated, TunnelReceiver, tunnel_socket};
 pub use xdp_features::Netdev;

@@ -29,6 +29,8 @@ const LINK_CREATE: libc::c_int = 28;
 const CLASSIFIER: u32 = 3;
 /// `BPF_TCX_INGRESS`.
 const INGRESS: u32 = 46;
+/// `BPF_TCX_EGRESS`.
+const EGRESS: u32 = 47;
 /// `BPF_F_BEFORE`. Without a relative program it attaches before all others.
 const BEFORE: u32 = 1 << 3;
 /// `BPF_MPROG_MAX`: the most programs that a link can have.
@@ -170,7 +172,7 @@ impl Tcx {
 
     /// The programs attached to a link, in the order in which they run.
     pub fn programs(&self, link: u32) -> io::Result<Vec<AttachedProgram>> {
-        let ids = self.in_namespace(|| attached(link))?;
+        let ids = self.in_namespace(|| attached(link, INGRESS))?;
         let name =
             |id| open(id).and_then(|program| info(&program)).map(|info| info.name()).unwrap_or_default();
         Ok(ids.into_iter().map(|id| AttachedProgram { id, name: name(id) }).collect())
@@ -202,7 +204,12 @@ impl Tcx {
     }
 }
 
-fn attached(link: u32) -> io::Result<Vec<u32>> {
+/// Returns true if a link of the calling thread's namespace has a tcx program on its egress. False without tcx.
+pub fn has_tcx_on_egress(link: u32) -> bool {
+    attached(link, EGRESS).is_ok_and(|ids| !ids.is_empty())
+}
+
+fn attached(link: u32, kind: u32) -> io::Result<Vec<u32>> {
     #[repr(C)]
     #[derive(Default)]
     struct Attributes {
@@ -221,7 +228,7 @@ fn attached(link: u32) -> io::Result<Vec<u32>> {
     let mut ids = vec![0_u32; MAX_PROGRAMS];
     let mut attributes = Attributes {
         link,
-        kind: INGRESS,
+        kind,
         programs: ids.as_mut_ptr() as u64,
         count: MAX_PROGRAMS as u32,
         ..Attributes::default()

@@ -1,6 +1,6 @@
 //! Keeps the replies of this host's own servers on the host, if this member holds their source address.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;
 
@@ -18,6 +18,26 @@ pub(super) struct OwnReplies {
     /// XDP would not see returned frames, so they pass the hairpin.
     has_xdp: bool,
     reporter: Reporter,
+}
+
+/// The path of the host's packets to an address that the [`Reflector`] does not get.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fallback {
+    /// A peer answers the host's requests for the address.
+    Peer,
+    /// The address gets a route to the hairpin.
+    Hairpin,
+}
+
+impl Fallback {
+    /// Returns false if the reverse path filter blocks this path. Reflecting is then better even behind another program,
+    /// which may pass the frames on.
+    const fn works(self, address: IpAddr, has_strict_reverse_path: bool) -> bool {
+        match self {
+            Self::Peer => true,
+            Self::Hairpin => address.is_ipv6() || !has_strict_reverse_path,
+        }
+    }
 }
 
 impl OwnReplies {
@@ -44,19 +64,51 @@ impl OwnReplies {
         sources: impl Iterator<Item = (IpAddr, &'a Segment)>,
         alone: impl Iterator<Item = (IpAddr, &'a Segment)>,
     ) {
-        let mut wanted = BTreeMap::new();
+        let mut needed = BTreeMap::new();
         if self.servers.has_source_nat() {
             // With XDP, a peer is faster than the hairpin. A route to the hairpin would make a strict reverse path filter
             // drop the packets from that address, so the VIPs of the last machine get an entry too.
-            let needed = sources.filter(|_| !self.has_xdp).chain(alone);
-            wanted.extend(needed.map(|(address, segment)| (address, (segment.index, segment.mac))));
+            let sources = sources.filter(|_| !self.has_xdp);
+            needed.extend(sources.map(|(address, segment)| (address, (segment, Fallback::Peer))));
+            needed.extend(alone.map(|(address, segment)| (address, (segment, Fallback::Hairpin))));
+        }
+        let indexes: BTreeSet<u32> = needed.values().map(|(segment, _)| segment.index).collect();
+        let mut preceded = BTreeMap::new();
+        for index in indexes {
+            if Reflector::is_preceded(netlink, index) {
+                preceded.insert(index, netlink.has_strict_reverse_path(index).unwrap_or(false));
+            }
+        }
+        let mut wanted = BTreeMap::new();
+        let mut at_risk = None;
+        for (address, (segment, fallback)) in needed {
+            if let Some(&is_strict) = preceded.get(&segment.index) {
+                if fallback == Fallback::Hairpin {
+                    at_risk = Some(&segment.name);
+                }
+                if fallback.works(address, is_strict) {
+                    continue;
+                }
+            }
+            wanted.insert(address, (segment.index, segment.mac));
         }
         let diverted = wanted.keys().copied().filter(|_| self.has_xdp).collect();
         let device = hairpin.set_diverted(netlink, diverted);
-        let failure = device.and_then(|device| self.reflector.update(netlink, &wanted, device)).err().map(|error| {
+        let result = device.and_then(|device| self.reflector.update(netlink, &wanted, device));
+        let cause = match (result, at_risk) {
+            (Err(error), _) => Some(format!(
+                "{error:#}; load the kernel modules cls_bpf and act_mirred, and use the qdisc clsact"
+            )),
+            (Ok(()), Some(interface)) => Some(format!(
+                "another tc program runs first on the egress of {interface}; attach it as a clsact filter with a priority \
+                 above 20561"
+            )),
+            (Ok(()), None) => None,
+        };
+        let failure = cause.map(|cause| {
             let detail = format!(
                 "the replies of this host's own servers need a peer, or take a slow path that a strict rp_filter blocks: \
-                 {error:#}; load the kernel modules cls_bpf and act_mirred, and use the qdisc clsact"
+                 {cause}"
             );
             condition!(Code::HostSetup, Severity::Warning, "local delivery is incomplete", detail)
         });
@@ -67,5 +119,22 @@ impl OwnReplies {
     pub(super) fn clear(&mut self, netlink: &mut Netlink) {
         // Only additions can fail.
         let _ = self.reflector.update(netlink, &BTreeMap::new(), None);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_ipv4_hairpin_fails_with_a_strict_reverse_path_filter() {
+        for (fallback, address, is_strict, works) in [
+            (Fallback::Peer, "192.0.2.1", true, true),
+            (Fallback::Hairpin, "192.0.2.1", false, true),
+            (Fallback::Hairpin, "192.0.2.1", true, false),
+            (Fallback::Hairpin, "2001:db8::1", true, true),
+        ] {
+            assert_eq!(fallback.works(address.parse().unwrap(), is_strict), works, "{fallback:?} {address}");
+        }
     }
 }

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use phalanx_netlink::classic_bpf::{JEQ, LD_H_ABS, LD_W_ABS, RET};
-use phalanx_netlink::{BpfFilter, BpfInstruction, Filter, Mac, Netlink, Reachability};
+use phalanx_netlink::{BpfFilter, BpfInstruction, Filter, Mac, Netlink, Reachability, has_tcx_on_egress};
 
 /// The filters' priority, by which `phalanx detach` finds them.
 const PRIORITY: u16 = 0x5051;
@@ -46,6 +46,14 @@ impl Reflector {
     /// Returns true if the last update has made the packets to `address` return.
     pub fn reflects(&self, address: IpAddr) -> bool {
         self.entries.contains_key(&address)
+    }
+
+    /// Returns true if another program runs before the filter on a link's egress. If that program accepts a frame, the frame
+    /// leaves for the switch, and is lost.
+    pub fn is_preceded(netlink: &mut Netlink, index: u32) -> bool {
+        let filters = netlink.filters_on_egress(index).unwrap_or_default();
+        // The entry with handle 0 stands for a whole priority.
+        has_tcx_on_egress(index) || filters.iter().any(|other| other.priority < PRIORITY && other.handle != 0)
     }
 
     /// Returns the packets to the `wanted` addresses, and no others, or sends them through `device`. Call it every second,

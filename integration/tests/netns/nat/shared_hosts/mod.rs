@@ -1,6 +1,7 @@
 //! Method `snat` with servers on the members' own hosts, which listen only on their own addresses.
 
 mod bridges;
+mod foreign_filters;
 mod patroni;
 mod recipes;
 

@@ -9,11 +9,16 @@ use crate::StartError;
 /// Prepares the NICs from which `interface` receives.
 pub(crate) fn prepare(netlink: &mut Netlink, interface: &Link) -> Result<(), StartError> {
     for nic in switch_lro_off_below(netlink, interface)? {
-        let failed =
-            |error| StartError::system(format!("turn BIG TCP off on {}", nic.name), io::Error::other(error));
         // A packet of more than 64 kB has no valid length field, and fits neither a tunnel nor a punt.
-        if netlink.switch_big_tcp_off(nic.index).map_err(failed)? {
-            tracing::info!(interface = nic.name, "BIG TCP turned off for received packets");
+        match netlink.switch_big_tcp_off(nic.index) {
+            Ok(true) => tracing::info!(interface = nic.name, "BIG TCP turned off for received packets"),
+            Ok(false) => {}
+            // A bridge's port vanishes when its guest stops.
+            Err(error) if error.is_not_found() => {}
+            Err(error) => {
+                let operation = format!("turn BIG TCP off on {}", nic.name);
+                return Err(StartError::system(operation, io::Error::other(error)));
+            }
         }
     }
     Ok(())

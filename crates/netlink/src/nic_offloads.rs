@@ -59,8 +59,12 @@ pub fn switch_lro_off_below(netlink: &mut Netlink, interface: &Link) -> Result<V
     let links = netlink.stack_candidates(interface).unwrap_or_else(|_| vec![interface.clone()]);
     let nics = nics(&links, interface.index);
     for nic in nics.iter().filter(|nic| has_lro(&nic.name)) {
-        switch_lro_off(&nic.name).map_err(|source| LroError { name: nic.name.clone(), source })?;
-        tracing::info!(interface = nic.name, "large receive offload (LRO) turned off");
+        match switch_lro_off(&nic.name) {
+            Ok(()) => tracing::info!(interface = nic.name, "large receive offload (LRO) turned off"),
+            // The NIC has been removed since it was listed.
+            Err(error) if error.raw_os_error() == Some(libc::ENODEV) => {}
+            Err(source) => return Err(LroError { name: nic.name.clone(), source }),
+        }
     }
     Ok(nics.into_iter().cloned().collect())
 }

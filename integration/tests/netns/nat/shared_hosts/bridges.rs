@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use phalanx_integration::builder::{add_address, bridge};
+use phalanx_integration::builder::{add_address, bridge, host, veth};
 use phalanx_integration::network::FAMILIES;
 use phalanx_integration::server::Server;
 use phalanx_integration::{ip, nft, until};
@@ -121,4 +121,27 @@ fn host_reaches_a_vip_with_source_nat_through_its_stateful_firewall() {
     // The member reads the sysctls every second.
     std::thread::sleep(Duration::from_millis(1500));
     until_all_connect("only this bridge calls netfilter");
+}
+
+#[test]
+fn guests_that_stop_leave_the_bridge_available() {
+    let mut site = bridged(1);
+    site.start(&services(&[11], ""));
+    let mut netlink = site.host(1).netlink().unwrap();
+    let bridge = netlink.link("eth0").unwrap().index;
+    let guests = host("guests", false);
+    // Each removal makes the member list the ports, of which the next is then removed.
+    let start_guest = |number| {
+        let port = format!("guest{number}");
+        veth((site.host(1), &port), (&guests, &port), 1600);
+        let index = netlink.link(&port).unwrap().index;
+        netlink.set_master(index, Some(bridge)).unwrap();
+        index
+    };
+    let ports: Vec<u32> = (0..100).map(start_guest).collect();
+    for port in ports.into_iter().rev() {
+        netlink.delete_link(port).unwrap();
+    }
+    let log = site.daemons.log(1);
+    assert!(!log.contains("interface unavailable"), "{log}");
 }

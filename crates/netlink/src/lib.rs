@@ -68,7 +68,7 @@ pub use routing_rule::{BlackholeRule, ListedRule, Rule, RuleTag};
 pub use sender_filter::{Ports, SenderFilter, SenderRules};
 pub use socket::Netlink;
 pub use socket_option::{set_option, set_receive_buffer, set_send_buffer};
-pub use stacked_interfaces::{nics, stack};
+pub use stacked_interfaces::{bond_port_macs, nics, stack};
 pub use tc::{BpfFilter, Filter};
 pub use tcx::{AttachedProgram, LoadedProgram, Tcx, TcxLink, has_tcx_on_egress};
 pub use tun::Tun;

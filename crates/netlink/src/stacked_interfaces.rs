@@ -1,6 +1,6 @@
 //! Stacked interfaces: the devices that a frame passes before it reaches a bond, bridge or VLAN.
 
-use crate::{Link, Netlink, Result};
+use crate::{Link, Mac, Netlink, Result};
 
 /// Kinds of interface that receive from the one interface they name.
 const ON_PARENT: [&str; 5] = ["vlan", "macvlan", "macvtap", "ipvlan", "ipvtap"];
@@ -42,6 +42,19 @@ pub fn nics(links: &[Link], index: u32) -> Vec<&Link> {
     let mut found = stack(links, index);
     found.retain(|link| !is_one_of(link, &ON_PARENT) && !is_one_of(link, &ON_PORTS));
     found
+}
+
+/// The further source MAC addresses that the frames of the interface `index` may have. A `balance-alb` or `balance-tlb` bond
+/// gives a frame the address of the port that sends it (`bond_do_alb_xmit` in drivers/net/bonding/bond_alb.c).
+pub fn bond_port_macs(links: &[Link], index: u32) -> Vec<Mac> {
+    let stack = stack(links, index);
+    let own = stack.first().and_then(|link| link.mac);
+    let is_bond = |index| stack.iter().any(|link| link.index == index && is_one_of(link, &["bond"]));
+    let ports = stack.iter().filter(|link| link.master.is_some_and(is_bond));
+    let mut macs: Vec<Mac> = ports.filter_map(|port| port.mac).filter(|mac| Some(*mac) != own).collect();
+    macs.sort_unstable();
+    macs.dedup();
+    macs
 }
 
 fn is_one_of(link: &Link, kinds: &[&str]) -> bool {
@@ -88,6 +101,20 @@ mod tests {
         assert_eq!(indexes(&stack(&links, 1)), [1, 2, 6, 3, 4, 5]);
         assert_eq!(indexes(&nics(&links, 1)), [6, 4, 5]);
         assert_eq!(indexes(&nics(&links, 7)), [7]);
+    }
+
+    #[test]
+    fn only_the_ports_of_bonds_add_source_addresses() {
+        let with_mac = |byte, link| Link { mac: Some(Mac([byte; 6])), ..link };
+        let links = [
+            with_mac(1, link(1, Some("bridge"), None, None)),
+            with_mac(1, link(2, Some("bond"), Some(1), None)),
+            with_mac(1, link(3, None, Some(2), None)),
+            with_mac(4, link(4, None, Some(2), None)),
+            with_mac(5, link(5, Some("tun"), Some(1), None)),
+        ];
+        assert_eq!(bond_port_macs(&links, 1), [Mac([4; 6])]);
+        assert_eq!(bond_port_macs(&links, 5), []);
     }
 
     #[test]

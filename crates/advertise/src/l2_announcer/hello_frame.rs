@@ -4,9 +4,10 @@
 //! trailer, which other hosts take for padding, identifies the member:
 //!
 //! ```text
-//!   ARP (28 bytes) │ "PHX1" │ cluster (4) │ member (4) │ members that the sender hears (16) │ "S"
+//!   ARP (28 bytes) │ "PHX1" │ cluster (4) │ member (4) │ members that the sender hears (16) │ "S" │ addresses
 //! ```
-//! Only a member that has neither joined nor formed a cluster sends the last byte.
+//! Only a member that has neither joined nor formed a cluster sends the "S". Only one whose bond sends from several MAC
+//! addresses lists them: a count, and the addresses. A zero then stands in for a missing "S".
 //! Like ARP itself, it is not authenticated.
 
 use std::net::{IpAddr, Ipv4Addr};
@@ -25,6 +26,12 @@ const STARTING: u8 = b'S';
 
 /// The length of an ARP packet for Ethernet and IPv4.
 const ARP_BYTES: usize = 28;
+
+/// The length of a hello up to the byte [`STARTING`].
+const FIXED_BYTES: usize = ARP_BYTES + 28;
+
+/// The most MAC addresses in a hello. The BPF program accepts frames for as many.
+const MAX_ADDRESSES: usize = 8;
 
 /// The content of a hello frame, by which members find each other on a LAN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +76,25 @@ impl Hello {
         frame.extend(self.is_starting.then_some(STARTING));
         frame
     }
+}
+
+/// Appends to a hello's frame the further MAC addresses from which its sender's frames may come.
+pub(super) fn append_port_macs(frame: &mut Vec<u8>, own: Mac, ports: &[Mac]) {
+    if ports.is_empty() {
+        return;
+    }
+    // The frame has an Ethernet header of 14 bytes.
+    frame.resize(14 + FIXED_BYTES + 1, 0);
+    // The bond may send the hello itself from any port, so the interface's own address is listed too.
+    let macs: Vec<Mac> = std::iter::once(own).chain(ports.iter().copied()).take(MAX_ADDRESSES).collect();
+    frame.push(macs.len() as u8);
+    frame.extend(macs.as_flattened());
+}
+
+/// Returns the MAC addresses that a hello lists. Versions before 0.9 list none.
+pub(super) fn listed_macs(packet: &[u8]) -> &[Mac] {
+    let Some((count, rest)) = packet.get(FIXED_BYTES + 1..).and_then(<[u8]>::split_first) else { return &[] };
+    rest.as_chunks().0.get(..usize::from(*count).min(MAX_ADDRESSES)).unwrap_or_default()
 }
 
 /// Returns the value of [`Hello::cluster`] for a cluster's name.
@@ -118,6 +144,21 @@ mod tests {
         assert!(hears.contains(MemberId(u32::MAX)) && !hears.contains(MemberId(2)));
         assert!((0..packet.len()).all(|length| Hello::parse(&packet[..length]).is_none()));
         assert_eq!(Hello::parse(&[&packet[..ARP_BYTES], &[0; 40]].concat()), None);
+    }
+
+    #[test]
+    fn port_addresses_round_trip_and_leave_the_hello_unchanged() {
+        for is_starting in [false, true] {
+            let hello = Hello { cluster: 7, member: MemberId(1), hears: MemberSet::default(), is_starting };
+            let mut frame = hello.frame([2; 6], None);
+            append_port_macs(&mut frame, [2; 6], &[]);
+            assert_eq!(frame, hello.frame([2; 6], None));
+            append_port_macs(&mut frame, [2; 6], &[[STARTING; 6]]);
+            let packet = &frame[14..];
+            assert_eq!(Hello::parse(packet), Some(hello));
+            assert_eq!(listed_macs(packet), [[2; 6], [STARTING; 6]]);
+            assert!((0..packet.len()).all(|length| listed_macs(&packet[..length]).is_empty()));
+        }
     }
 
     #[test]

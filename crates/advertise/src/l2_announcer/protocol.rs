@@ -10,7 +10,7 @@ use phalanx_netlink::DiscoveryPacket;
 
 use super::arp_queue::{ArpQueue, Queued};
 use super::conflict_detection::ConflictDetector;
-use super::hello_frame::{Hello, cluster_hash};
+use super::hello_frame::{Hello, append_port_macs, cluster_hash, listed_macs};
 use super::member_adjacency::{Adjacencies, Changes};
 use super::packets::{self, ClaimKind, Mac, Query};
 use super::responder::{Announcement, Election, Responder, Rival};
@@ -241,12 +241,21 @@ impl Speaker {
         elections: &impl Elections,
     ) {
         let (index, from) = (received.index, received.from.0);
+        // A switch floods the broadcasts of one port of a bond to its other ports.
+        if self.lans.get(&index).is_some_and(|lan| lan.segment.port_macs.contains(&from)) {
+            return;
+        }
         let Some(parsed) = super::parse(received, packet) else { return };
         if let Some(hello) = Hello::parse(packet).filter(|hello| hello.cluster == self.cluster) {
             if let Some(lan) = self.lans.get_mut(&index).filter(|lan| lan.segment.mac != from) {
-                let changes = lan.adjacencies.handle_hello(now, from, &hello);
-                if changes.senders {
-                    self.conflicts.handle_new_member(received.from, hello.member);
+                let mut changes = Changes::default();
+                for &mac in std::iter::once(&from).chain(listed_macs(packet)) {
+                    let found = lan.adjacencies.handle_hello(now, mac, &hello);
+                    if found.senders {
+                        self.conflicts.handle_new_member(phalanx_netlink::Mac(mac), hello.member);
+                    }
+                    changes.senders |= found.senders;
+                    changes.unheard |= found.unheard;
                 }
                 self.apply(now, index, changes);
             }
@@ -336,7 +345,9 @@ impl Speaker {
             if let Some(hears) = adjacencies.poll_hello(now) {
                 let hello =
                     Hello { cluster: self.cluster, member: self.local, hears, is_starting: self.is_starting };
-                return Some((*index, hello.frame(segment.mac, segment.own)));
+                let mut frame = hello.frame(segment.mac, segment.own);
+                append_port_macs(&mut frame, segment.mac, &segment.port_macs);
+                return Some((*index, frame));
             }
         }
         while let Some(due) = self.responder.poll_announcement(now) {
@@ -582,6 +593,41 @@ mod tests {
         assert!(pair.members[0].conflicts.is_empty());
         let has_proxy = |mac| pair.members[0].has_proxy(VIP, mac, &Offering(2));
         assert!(has_proxy(None) && has_proxy(Some([2; 6])) && !has_proxy(Some([7; 6])));
+    }
+
+    /// Returns a pair on bonds. The second port of each has the MAC address of its member's ID plus 10.
+    fn on_bonds() -> Pair {
+        let mut pair = Pair::settled("office");
+        for (speaker, id) in pair.members.iter_mut().zip(1..) {
+            let bond = Segment { port_macs: vec![[10 + id; 6]], ..segment(id) };
+            speaker.set_segments(pair.now, BTreeMap::from([(VIP, bond)]));
+        }
+        pair.run(15, true);
+        pair
+    }
+
+    #[test]
+    fn announcement_that_returns_from_the_own_bond_is_no_conflict() {
+        let mut pair = on_bonds();
+        for (port, is_conflict) in [(11, false), (13, true)] {
+            let mut frame = packets::announcement(VIP, [1; 6], false);
+            frame[6..12].fill(port);
+            pair.deliver(0, &frame, &Offering(2));
+            assert_eq!(pair.members[0].conflicts.is_contested(VIP), is_conflict);
+        }
+    }
+
+    #[test]
+    fn members_recognise_every_port_of_a_peers_bond() {
+        let mut pair = on_bonds();
+        let mut frame = request(1);
+        frame[6..12].fill(11);
+        pair.deliver(1, &frame, &Offering(2));
+        let (_, mut reply) = pair.members[1].outgoing.pop_front().expect("the standby replies to the holder");
+        reply[6..12].fill(12);
+        pair.deliver(0, &reply, &Offering(2));
+        assert!(pair.members[0].conflicts.is_empty());
+        assert!(pair.members[0].has_proxy(VIP, Some([12; 6]), &Offering(2)));
     }
 
     #[test]

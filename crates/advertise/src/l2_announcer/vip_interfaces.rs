@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use phalanx_config::Placement;
-use phalanx_netlink::{Address, Link, Lookup, Netlink, RouteKind};
+use phalanx_netlink::{Address, Link, Lookup, Netlink, RouteKind, bond_port_macs};
 
 use super::packets::Mac;
 use crate::Placements;
@@ -15,6 +15,8 @@ pub(super) struct Segment {
     pub(super) index: u32,
     pub(super) name: String,
     pub(super) mac: Mac,
+    /// The further MAC addresses from which a bond may send the interface's frames.
+    pub(super) port_macs: Vec<Mac>,
     /// This host's address in the VIP's subnet, if it has one.
     pub(super) own: Option<IpAddr>,
     /// The VIP is assigned to this host, which is then a backend.
@@ -52,6 +54,8 @@ pub(super) fn find(
     let mut own = netlink.addresses()?;
     let assigned: BTreeSet<IpAddr> = own.iter().map(|own| own.address).collect();
     own.retain(|own| links.iter().any(|link| link.index == own.index));
+    let ports_of = |link: &Link| bond_port_macs(&all, link.index).iter().map(|mac| mac.0).collect();
+    let port_macs: BTreeMap<u32, Vec<Mac>> = links.iter().map(|link| (link.index, ports_of(link))).collect();
     let mut found = BTreeMap::new();
     for (address, &is_gateway) in addresses {
         let placement = placements.get(address);
@@ -76,6 +80,7 @@ pub(super) fn find(
                 index: link.index,
                 name: link.name.clone(),
                 mac: mac.0,
+                port_macs: port_macs.get(&link.index).cloned().unwrap_or_default(),
                 own: subnet.map(|own| own.address).filter(|own| !addresses.contains_key(own)),
                 is_assigned: assigned.contains(address),
                 is_on_interface: own.iter().any(|own| (own.index, own.address) == (link.index, *address)),

@@ -15,7 +15,7 @@ use crate::{Error, Netlink, Result};
 /// `XDP_FLAGS_UPDATE_IF_NOEXIST` and `XDP_FLAGS_DRV_MODE` (include/uapi/linux/if_link.h).
 const XDP_UNLESS_OCCUPIED: u32 = 1;
 const XDP_DRIVER_MODE: u32 = 4;
-/// `GRO_LEGACY_MAX_SIZE`, the default.
+/// `GRO_LEGACY_MAX_SIZE` and `GSO_LEGACY_MAX_SIZE`, the defaults.
 const MAX_MERGED: u32 = 1 << 16;
 
 /// A MAC address.
@@ -139,18 +139,41 @@ impl Netlink {
 
     /// Keeps GRO from merging more than fits an IP packet's length field (BIG TCP). Returns true if it could before.
     pub fn switch_big_tcp_off(&mut self, index: u32) -> Result<bool> {
+        self.limit_merging(index, |attribute| match *attribute {
+            LinkAttribute::GroMaxSize(size) if size > MAX_MERGED => {
+                Some(LinkAttribute::GroMaxSize(MAX_MERGED))
+            }
+            LinkAttribute::GroIpv4MaxSize(size) if size > MAX_MERGED => {
+                Some(LinkAttribute::GroIpv4MaxSize(MAX_MERGED))
+            }
+            _ => None,
+        })
+    }
+
+    /// Like [`Self::switch_big_tcp_off`], for the packets that the host's new connections send through the link.
+    pub fn switch_sent_big_tcp_off(&mut self, index: u32) -> Result<bool> {
+        self.limit_merging(index, |attribute| match *attribute {
+            LinkAttribute::GsoMaxSize(size) if size > MAX_MERGED => {
+                Some(LinkAttribute::GsoMaxSize(MAX_MERGED))
+            }
+            LinkAttribute::GsoIpv4MaxSize(size) if size > MAX_MERGED => {
+                Some(LinkAttribute::GsoIpv4MaxSize(MAX_MERGED))
+            }
+            _ => None,
+        })
+    }
+
+    /// Sets the attributes that `limit` returns for the link's current ones. Returns true if there were any.
+    fn limit_merging(
+        &mut self,
+        index: u32,
+        limit: fn(&LinkAttribute) -> Option<LinkAttribute>,
+    ) -> Result<bool> {
         let operation = || format!("limit the size of merged packets on link {index}");
         let replies = self.request(&operation, RouteNetlinkMessage::GetLink(link_message(index)), 0)?;
         let Some(RouteNetlinkMessage::NewLink(link)) = replies.into_iter().next() else { return Ok(false) };
         let mut was_on = false;
-        for attribute in link.attributes {
-            let limited = match attribute {
-                LinkAttribute::GroMaxSize(size) if size > MAX_MERGED => LinkAttribute::GroMaxSize(MAX_MERGED),
-                LinkAttribute::GroIpv4MaxSize(size) if size > MAX_MERGED => {
-                    LinkAttribute::GroIpv4MaxSize(MAX_MERGED)
-                }
-                _ => continue,
-            };
+        for limited in link.attributes.iter().filter_map(limit) {
             self.set_attribute(index, limited, &operation)?;
             was_on = true;
         }

@@ -344,6 +344,14 @@ fn segments_of_the_own_server_leave_room_for_a_hand_off() {
     }
 }
 
+#[test]
+fn own_server_sends_no_big_tcp() {
+    let mut site = Machines::new(1);
+    ip(site.host(1), "link set eth0 gso_max_size 185000");
+    site.start(&services(&[11], ""));
+    until("the limit is lowered", || ip(site.host(1), "-d link show eth0").contains("gso_max_size 65536"));
+}
+
 /// With `l2`, members take each other's frames for balanced ones. With `gue`, the outer packets are for the same address.
 #[test]
 fn other_methods_share_the_machines_but_not_the_vip() {

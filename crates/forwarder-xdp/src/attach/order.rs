@@ -14,6 +14,7 @@ impl Attachments {
     pub(crate) fn stay_in_front(&mut self, programs: &mut Programs, is_bypassed: bool) -> Vec<String> {
         let mut found = Vec::new();
         for mut attachment in std::mem::take(&mut self.all) {
+            self.restore_filter(&attachment);
             let rivals = self.predecessors(&attachment);
             found.extend(rivals.iter().map(|rival| format!("{rival} on {}", attachment.name)));
             let is_new = rivals != attachment.displaced;
@@ -35,6 +36,22 @@ impl Attachments {
             self.all.push(attachment);
         }
         found
+    }
+
+    /// Reattaches a clsact filter that was deleted, alone or with its qdisc. No link event reports that.
+    fn restore_filter(&mut self, attachment: &Attachment) {
+        let Attachment { name: interface, index, holder: Some(Holder::Filter(program)), .. } = attachment
+        else {
+            return;
+        };
+        if self.filters.find(&mut self.netlink, *index).is_some() {
+            return;
+        }
+        match self.filters.attach(&mut self.netlink, *index, program) {
+            Ok(()) => tracing::info!(interface, index, "BPF program reattached"),
+            // `follow` reports an interface that is gone or unusable.
+            Err(error) => tracing::debug!(interface, %error, "cannot reattach BPF program"),
+        }
     }
 
     /// Describes the tc programs and filters that run before the attachment's, except those of Phalanx.

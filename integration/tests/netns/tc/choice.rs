@@ -1,10 +1,11 @@
 //! `kind = "auto"`, and members that change their forwarder.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use phalanx_integration::{Connection, Site, until};
 use phalanx_lab::network::INTERFACE;
-use phalanx_netlink::Tcx;
+use phalanx_netlink::{BpfInstruction, LoadedProgram, Tcx};
 
 use super::{configure_kind, untuned_with};
 
@@ -141,4 +142,28 @@ fn members_that_are_backends_need_no_second_mac_address() {
         until("each server has a connection", || listener.accept().is_ok());
         assert!(!site.log(id).contains("second MAC"), "{}", site.log(id));
     }
+}
+
+/// A link with the most tcx programs makes the member use a clsact filter, as a kernel without tcx does.
+#[test]
+fn deleted_clsact_filter_is_restored_within_a_second() {
+    let mut site = untuned_with(1);
+    let host = site.host(1).netns.clone();
+    let mut netlink = host.netlink().expect("netlink");
+    let index = netlink.link(INTERFACE).expect("the interface").index;
+    let tcx = host.enter(Tcx::open).expect("enter").expect("tcx");
+    // `ret #-1`, which is `TC_ACT_UNSPEC`.
+    let pass_on = [BpfInstruction { code: 6, jt: 0, jf: 0, k: u32::MAX }];
+    let attach = || tcx.link_first(index, &LoadedProgram::load("agent", &pass_on, None).ok()?).ok();
+    let _links: Vec<_> = std::iter::from_fn(attach).collect();
+    site.start(&site.web());
+
+    // The check of the interfaces, every 5 s, would need 15 s for all but the first.
+    let start = Instant::now();
+    for _ in 0..4 {
+        netlink.delete_clsact(index).expect("the member has added the qdisc");
+        until("the filter is back", || !netlink.filters(index).expect("the filters").is_empty());
+    }
+    assert!(start.elapsed() < Duration::from_secs(12), "{:?}", start.elapsed());
+    site.open().assert_works();
 }

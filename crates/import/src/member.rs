@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use phalanx_config::{Environment, Network, shown, source_address};
+use phalanx_config::{Environment, Network, shown};
 
 use crate::Options;
 use crate::ipvs::{Director, FloatingAddress, Method};
@@ -223,8 +223,7 @@ fn own_address(
     candidates.filter(is_fixed).min_by_key(|address| {
         let interface = network.interface_with(*address);
         let rank = interfaces.iter().position(|name| Some(&name.value) == interface.as_ref());
-        let default_source =
-            network.route_to(source_address::outside(*address)).and_then(|route| route.source);
+        let default_source = network.default_route(*address).and_then(|route| route.source);
         (rank.unwrap_or(usize::MAX), address.is_ipv6(), default_source != Some(*address))
     })
 }

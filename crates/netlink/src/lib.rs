@@ -13,6 +13,7 @@ mod address;
 mod bridge_netfilter;
 mod change_monitor;
 pub mod classic_bpf;
+mod default_route;
 mod discovery;
 mod error;
 mod ethernet_sender;

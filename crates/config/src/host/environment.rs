@@ -7,11 +7,11 @@ use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use phalanx_netlink::{Lookup, Netlink, RouteKind};
+use phalanx_netlink::{Family, Lookup, Netlink, RouteKind};
 use rustix::fs::Access;
 
 use crate::host::request_file::{self, RequestFile};
-use crate::host::uplinks;
+use crate::host::{source_address, uplinks};
 use crate::keys::{self, ClusterKey, KeyFileError};
 use crate::{Account, RunAs};
 
@@ -68,6 +68,10 @@ pub trait Environment {
 pub trait Network {
     /// Looks up the route to `destination`. Returns `None` if there is none.
     fn route_to(&self, destination: IpAddr) -> Option<RouteInfo>;
+    /// Looks up the default route in the family of `address`.
+    fn default_route(&self, address: IpAddr) -> Option<RouteInfo> {
+        self.route_to(source_address::outside(address))
+    }
     /// Returns the host's addresses, each with its prefix length.
     fn addresses(&self) -> Vec<(IpAddr, u8)>;
     /// Returns the name of the interface that has `address`.
@@ -190,6 +194,7 @@ struct Kernel {
     /// The names of the host's interfaces, by interface index.
     links: HashMap<u32, String>,
     route_cache: RefCell<HashMap<IpAddr, Option<RouteInfo>>>,
+    default_destinations: RefCell<HashMap<Family, IpAddr>>,
     /// The host's addresses, each with its prefix length and its interface's index.
     addresses: Vec<(IpAddr, u8, u32)>,
 }
@@ -200,7 +205,13 @@ impl Kernel {
         let links = netlink.links().ok()?.into_iter().map(|link| (link.index, link.name)).collect();
         let addresses = netlink.addresses().unwrap_or_default();
         let addresses = addresses.into_iter().map(|own| (own.address, own.prefix, own.index)).collect();
-        Some(Self { netlink: RefCell::new(netlink), links, route_cache: RefCell::default(), addresses })
+        Some(Self {
+            netlink: RefCell::new(netlink),
+            links,
+            route_cache: RefCell::default(),
+            default_destinations: RefCell::default(),
+            addresses,
+        })
     }
 
     fn ask(&self, destination: IpAddr) -> Option<RouteInfo> {
@@ -222,6 +233,14 @@ impl Network for Kernel {
             self.route_cache.borrow_mut().insert(destination, route.clone());
             route
         })
+    }
+
+    fn default_route(&self, address: IpAddr) -> Option<RouteInfo> {
+        let family = Family::of(address);
+        let mut known = self.default_destinations.borrow_mut();
+        self.route_to(
+            *known.entry(family).or_insert_with(|| self.netlink.borrow_mut().default_destination(family)),
+        )
     }
 
     fn addresses(&self) -> Vec<(IpAddr, u8)> {

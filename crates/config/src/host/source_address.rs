@@ -67,7 +67,8 @@ pub(crate) const fn neighbour(address: IpAddr) -> IpAddr {
     }
 }
 
-/// A documentation address of the family of `address` (RFC 5737, RFC 3849), for looking up the default route. Nothing is sent to it.
+/// A documentation address of the family of `address` (RFC 5737, RFC 3849), which stands for a host on another network.
+/// Nothing is sent to it.
 pub const fn outside(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use phalanx_admin::{Code, Subject};
-use phalanx_config::source_address::outside;
+use phalanx_netlink::Family;
 use phalanx_status::named;
 
 use crate::findings::Findings;
@@ -46,8 +46,8 @@ pub(crate) fn check(facts: &Facts, findings: &mut Findings) -> anyhow::Result<()
 /// Returns the IP versions for which this host has a default route.
 pub(crate) fn default_routes() -> phalanx_netlink::Result<BTreeSet<u8>> {
     let mut routes = Routes::open()?;
-    let families = [IpAddr::from([0_u8; 4]), IpAddr::from([0_u8; 16])];
-    Ok(families.into_iter().filter(|any| routes.hop(outside(*any)).is_some()).map(version_of).collect())
+    let destinations = [Family::V4, Family::V6].map(|family| routes.netlink.default_destination(family));
+    Ok(destinations.into_iter().filter(|to| routes.hop(*to).is_some()).map(version_of).collect())
 }
 
 const fn version_of(address: IpAddr) -> u8 {

@@ -397,6 +397,24 @@ fn doctor_tests_the_own_server_through_its_firewall() {
     assert!(failures.len() == 2 && failures[0].contains("accepts no SYN"), "{failures:?}");
 }
 
+#[test]
+fn doctor_finds_the_default_route_beside_routes_for_bogons() {
+    let mut site = Machines::new(2);
+    for prefix in ["203.0.113.0/24", "192.0.0.0/24", "2001:db8::/32", "3fff::/20"] {
+        ip(site.host(1), &format!("route add blackhole {prefix}"));
+    }
+    site.start(&services(&[11], ""));
+    assert_eq!(findings(&site.daemons, "clients", "failed"), [""; 0]);
+
+    // Negative control: a route for the bogons is no default route either.
+    for prefix in ["203.0.113.0/24", "192.0.0.0/24"] {
+        ip(site.host(1), &format!("route replace {prefix} via 10.0.1.1"));
+    }
+    ip(site.host(1), "route del default");
+    let failures = findings(&site.daemons, "clients", "failed");
+    assert!(failures.len() == 1 && failures[0].contains("no IPv4 default route"), "{failures:?}");
+}
+
 /// The status port passes every check, while the servers do not listen where the clients' packets arrive.
 #[test]
 fn doctor_tries_the_services_own_port() {

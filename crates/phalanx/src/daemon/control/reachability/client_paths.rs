@@ -17,7 +17,7 @@ use phalanx_flow::key::TCP;
 use phalanx_flow::{FlowKey, Method};
 use phalanx_forwarder::ServiceKey;
 use phalanx_forwarder::rewrite::bare_packet;
-use phalanx_netlink::RoutedSender;
+use phalanx_netlink::{Family, RoutedSender};
 
 use super::gateways::{Gateways, WrongGateway};
 
@@ -39,7 +39,7 @@ impl Obstacle {
         !matches!(self, Self::Link(_))
     }
 
-    /// An address to which a peer must have a route in order to take over.
+    /// An address to which a peer must have a route in order to take over. [`outside`] stands for the default route.
     fn client(&self) -> Option<IpAddr> {
         match self {
             Self::Link(_) => None,
@@ -102,8 +102,10 @@ impl ClientPaths {
             .collect();
         self.routes.forget_routes();
         // A host that has a default route rejects this client on purpose, as fail2ban can make it do.
-        let is_routed =
-            |vip, client| [outside(client), client].iter().any(|to| has_route(&mut self.routes, vip, *to));
+        let is_routed = |vip, client| {
+            let default = self.gateways.netlink.default_destination(Family::of(client));
+            [default, client].iter().any(|to| has_route(&mut self.routes, vip, *to))
+        };
         self.unrouted.update(now, suspected.filter(|(vip, _)| vips.contains(vip)), has_yielded, is_routed);
         self.gateways.handle_tick(now, &vips, &mut self.routes);
     }
@@ -133,7 +135,10 @@ impl ClientPaths {
         clients: &[(ServiceKey, Option<IpAddr>)],
         advertisements: &Advertisements,
     ) -> HashSet<ServiceKey> {
-        let mut reaches = |vip, client: Option<IpAddr>| {
+        let mut reaches = |vip, mut client: Option<IpAddr>| {
+            if client == Some(outside(vip)) {
+                client = Some(self.gateways.netlink.default_destination(Family::of(vip)));
+            }
             *advertisements.client_link(vip) == ClientLink::Works
                 && client.is_none_or(|client| has_route(&mut self.routes, vip, client))
         };

@@ -8,7 +8,6 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use phalanx_advertise::{PingRoute, Pinger};
-use phalanx_config::source_address::outside;
 use phalanx_control::peer_replies::live_peers;
 use phalanx_fitness::prober::{Pace, Way};
 use phalanx_fitness::routers::working_gateway;
@@ -107,7 +106,8 @@ impl Gateways {
             let vips: Vec<IpAddr> = vips.iter().copied().filter(|vip| Family::of(*vip) == family).collect();
             // A default route through a point-to-point link has no gateway.
             let gateway = vips.first().and_then(|vip| {
-                routes.neighbour(*vip, outside(*vip)).filter(|(_, next)| *next != outside(*vip))
+                let outside = self.netlink.default_destination(family);
+                routes.neighbour(*vip, outside).filter(|(_, next)| *next != outside)
             });
             if slot.as_ref().map(|test| test.gateway) != gateway {
                 self.asked_at = None;
@@ -171,8 +171,11 @@ fn route(netlink: &mut Netlink, (index, gateway): Gateway, vip: IpAddr) -> Optio
         return None;
     };
     // No router forwards a packet from a link-local address, which the kernel would pick for such a gateway.
-    let towards =
-        if is_link_local(gateway) || gateway.is_ipv4() != vip.is_ipv4() { outside(vip) } else { gateway };
+    let towards = if is_link_local(gateway) || gateway.is_ipv4() != vip.is_ipv4() {
+        netlink.default_destination(Family::of(vip))
+    } else {
+        gateway
+    };
     let own = (netlink.lookup(&Lookup::to(towards)).ok()?.source?, netlink.link_by_index(index).ok()?.mac?);
     Some(PingRoute { index, own, router: to, vip })
 }

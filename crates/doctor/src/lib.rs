@@ -4,7 +4,7 @@
 //! the results. Each check is a file in `checks/`.
 //!
 //! Invariants: probes go only to the cluster's members, backends and VIPs. No result changes the view, a backend's health
-//! or a flow record. A test without a clear result is untested, never passed.
+//! or a client's flow record. A test without a clear result is untested, never passed.
 
 mod checks;
 mod facts;
@@ -62,7 +62,7 @@ pub fn examine(facts: &Facts, forwarder: &dyn Forwarder, witness: &dyn Witness) 
             Ok(())
         }),
         ("clocks", "the members' clocks agree within a second", &clocks::check),
-        ("firewall", "each member's firewall passes gossip and QUIC", &firewall::check),
+        ("firewall", "each member's firewall passes the cluster's traffic", &firewall::check),
         ("host", "each member's sysctls and interfaces", &host::check),
     ];
     let has_source_nat =

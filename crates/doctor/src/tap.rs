@@ -13,6 +13,9 @@ use crate::rounds::PACKETS_AT_ONCE;
 /// The captured bytes of a packet, which cover its headers and a [`Label`].
 const CAPTURE_BYTES: usize = 64;
 
+/// A socket option of include/uapi/linux/if_packet.h.
+const PACKET_IGNORE_OUTGOING: libc::c_int = 23;
+
 /// The conditions that a packet without IP options must meet.
 #[derive(Clone, Debug)]
 pub(crate) struct Selector {
@@ -20,6 +23,8 @@ pub(crate) struct Selector {
     protocol: u8,
     /// Each condition has the load instruction, the offset from the IP header, and the value.
     conditions: Vec<(u16, u32, u32)>,
+    /// The index of the interface on which the packet must arrive.
+    interface: Option<u32>,
 }
 
 impl Selector {
@@ -36,6 +41,16 @@ impl Selector {
     /// Selects all TCP segments to a port.
     pub(crate) fn tcp_to(is_ipv6: bool, port: u16) -> Self {
         Self::new(is_ipv6, TCP).with(LD_H_ABS, 2, port.into())
+    }
+
+    /// Selects all TCP segments from a port.
+    pub(crate) fn tcp_from(is_ipv6: bool, port: u16) -> Self {
+        Self::new(is_ipv6, TCP).with(LD_H_ABS, 0, port.into())
+    }
+
+    /// Selects the packets that arrive on the interface with this index.
+    pub(crate) fn on_interface(self, index: u32) -> Self {
+        Self { interface: Some(index), ..self }
     }
 
     /// Selects the datagrams whose payload starts with `token`.
@@ -55,7 +70,8 @@ impl Selector {
     }
 
     fn new(is_ipv6: bool, protocol: u8) -> Self {
-        Self { is_ipv6, protocol, conditions: vec![(LD_B_ABS, if is_ipv6 { 6 } else { 9 }, protocol.into())] }
+        let conditions = vec![(LD_B_ABS, if is_ipv6 { 6 } else { 9 }, protocol.into())];
+        Self { is_ipv6, protocol, conditions, interface: None }
     }
 
     /// Adds a condition at an offset from the transport header.
@@ -71,6 +87,15 @@ impl Selector {
             filter.push(SockFilter::new(load, 0, 0, libc::SKF_NET_OFF.cast_unsigned() + offset));
             filter.extend([SockFilter::new(JEQ, 1, 0, value), SockFilter::new(RET, 0, 0, 0)]);
         }
+        if let Some(index) = self.interface {
+            filter.push(SockFilter::new(
+                LD_W_ABS,
+                0,
+                0,
+                (libc::SKF_AD_OFF + libc::SKF_AD_IFINDEX).cast_unsigned(),
+            ));
+            filter.extend([SockFilter::new(JEQ, 1, 0, index), SockFilter::new(RET, 0, 0, 0)]);
+        }
         filter.push(SockFilter::new(RET, 0, 0, CAPTURE_BYTES as u32));
         filter
     }
@@ -85,6 +110,13 @@ impl Tap {
     pub(crate) fn before_firewall(selector: &Selector) -> io::Result<Self> {
         let ethertype = if selector.is_ipv6 { libc::ETH_P_IPV6 } else { libc::ETH_P_IP } as u16;
         Self::open(Domain::PACKET, Type::DGRAM, ethertype.to_be().into(), selector)
+    }
+
+    /// Receives on all interfaces and on the ports of bridges, before their tc programs.
+    pub(crate) fn before_forwarder(selector: &Selector) -> io::Result<Self> {
+        let tap = Self::open(Domain::PACKET, Type::DGRAM, (libc::ETH_P_ALL as u16).to_be().into(), selector)?;
+        phalanx_netlink::set_option(&tap.0, libc::SOL_PACKET, PACKET_IGNORE_OUTGOING, &1_i32)?;
+        Ok(tap)
     }
 
     /// Receives what the firewall lets through to local sockets (raw(7)).

@@ -3,6 +3,8 @@
 //! Inbound, it compares what arrives on the interfaces with what reaches local sockets. Outbound, the kernel reports a drop
 //! as `EPERM`.
 
+mod bridge;
+
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::thread::sleep;
@@ -94,6 +96,10 @@ pub(crate) fn check(facts: &Facts, findings: &mut Findings) -> anyhow::Result<()
         } else if !facts.peers.is_empty() || !failing.is_empty() {
             findings.pass(Subject::default(), format!("this host's firewall passes {name}"));
         }
+    }
+    // Watching a failing channel may have taken all the time that a check has.
+    if channels.iter().all(|channel| channel.failing.is_empty()) {
+        bridge::check(facts, findings)?;
     }
     Ok(())
 }

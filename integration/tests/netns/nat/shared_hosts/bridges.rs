@@ -10,7 +10,7 @@ use phalanx_integration::server::Server;
 use phalanx_integration::{ip, nft, until};
 use phalanx_lab::netns::Netns;
 
-use super::{EACH, Machines, assert_alive, on_members, open_to, services, vip};
+use super::{EACH, Machines, assert_alive, findings, on_members, open_to, services, vip};
 use crate::nat::echo::{Connection, start_server};
 
 /// The VIP and port of [`floating_ip`].
@@ -144,4 +144,38 @@ fn guests_that_stop_leave_the_bridge_available() {
     }
     let log = site.daemons.log(1);
     assert!(!log.contains("interface unavailable"), "{log}");
+}
+
+#[test]
+fn doctor_finds_a_firewall_that_runs_before_the_forwarder() {
+    let mut site = bridged(1);
+    let _servers = floating_ip(&mut site, "health = { kind = \"tcp\" }");
+    until("the probe passes", || {
+        findings(&site.daemons, "firewall", "passed").iter().any(|detail| detail.contains("host's bridge"))
+    });
+
+    // The member's own probes and checks pass this rule.
+    let router = site.network.router.netlink().unwrap().link("eth0").unwrap().mac.unwrap();
+    let rule = format!("type filter hook prerouting priority -310; ether saddr {router} tcp dport 80 drop;");
+    nft(site.host(1), &format!("table inet early {{ chain prerouting {{ {rule} }}; }}"));
+    assert!(site.network.client.connect(FLOATING.into(), Duration::from_millis(300)).is_err());
+    let failures = findings(&site.daemons, "firewall", "failed");
+    assert!(failures.len() == 1 && failures[0].contains("does not reach the forwarder"), "{failures:?}");
+}
+
+#[test]
+fn doctor_finds_a_firewall_that_drops_the_replies_to_its_host() {
+    let mut site = bridged(2);
+    let _servers = site.serve();
+    nft(site.host(1), STATEFUL_FIREWALL);
+    set_bridge_netfilter(site.host(1), "1");
+    site.start(&services(&[12], ""));
+    let count = |outcome| {
+        let details = findings(&site.daemons, "firewall", outcome);
+        details.iter().filter(|detail| detail.starts_with("replies from")).count()
+    };
+    until("the host's connections pass", || count("passed") == FAMILIES.len());
+
+    nft(site.host(1), "insert rule inet host input tcp sport 5000 drop");
+    assert_eq!(count("failed"), FAMILIES.len());
 }

@@ -10,8 +10,10 @@
 //! names change with every release.
 
 mod address;
+mod bridge_netfilter;
 mod change_monitor;
 pub mod classic_bpf;
+mod default_route;
 mod discovery;
 mod error;
 mod ethernet_sender;
@@ -42,6 +44,7 @@ mod tunnel_sockets;
 mod xdp_features;
 
 pub use address::Address;
+pub use bridge_netfilter::bridges_call_netfilter;
 pub use change_monitor::{Changes, Monitor, Waker};
 pub use classic_bpf::BpfInstruction;
 pub use discovery::{DiscoveryPacket, DiscoverySocket};
@@ -66,9 +69,9 @@ pub use routing_rule::{BlackholeRule, ListedRule, Rule, RuleTag};
 pub use sender_filter::{Ports, SenderFilter, SenderRules};
 pub use socket::Netlink;
 pub use socket_option::{set_option, set_receive_buffer, set_send_buffer};
-pub use stacked_interfaces::{nics, stack};
+pub use stacked_interfaces::{bond_port_macs, nics, stack};
 pub use tc::{BpfFilter, Filter};
-pub use tcx::{AttachedProgram, LoadedProgram, Tcx, TcxLink};
+pub use tcx::{AttachedProgram, LoadedProgram, Tcx, TcxLink, has_tcx_on_egress};
 pub use tun::Tun;
 pub use tunnel_sockets::{Decapsulated, TunnelReceiver, tunnel_socket};
 pub use xdp_features::Netdev;

@@ -1,5 +1,7 @@
 //! Method `snat` with servers on the members' own hosts, which listen only on their own addresses.
 
+mod bridges;
+mod foreign_filters;
 mod patroni;
 mod recipes;
 
@@ -342,6 +344,14 @@ fn segments_of_the_own_server_leave_room_for_a_hand_off() {
     }
 }
 
+#[test]
+fn own_server_sends_no_big_tcp() {
+    let mut site = Machines::new(1);
+    ip(site.host(1), "link set eth0 gso_max_size 185000");
+    site.start(&services(&[11], ""));
+    until("the limit is lowered", || ip(site.host(1), "-d link show eth0").contains("gso_max_size 65536"));
+}
+
 /// With `l2`, members take each other's frames for balanced ones. With `gue`, the outer packets are for the same address.
 #[test]
 fn other_methods_share_the_machines_but_not_the_vip() {
@@ -385,6 +395,24 @@ fn doctor_tests_the_own_server_through_its_firewall() {
     );
     let failures = findings(&site.daemons, "source_prefix", "failed");
     assert!(failures.len() == 2 && failures[0].contains("accepts no SYN"), "{failures:?}");
+}
+
+#[test]
+fn doctor_finds_the_default_route_beside_routes_for_bogons() {
+    let mut site = Machines::new(2);
+    for prefix in ["203.0.113.0/24", "192.0.0.0/24", "2001:db8::/32", "3fff::/20"] {
+        ip(site.host(1), &format!("route add blackhole {prefix}"));
+    }
+    site.start(&services(&[11], ""));
+    assert_eq!(findings(&site.daemons, "clients", "failed"), [""; 0]);
+
+    // Negative control: a route for the bogons is no default route either.
+    for prefix in ["203.0.113.0/24", "192.0.0.0/24"] {
+        ip(site.host(1), &format!("route replace {prefix} via 10.0.1.1"));
+    }
+    ip(site.host(1), "route del default");
+    let failures = findings(&site.daemons, "clients", "failed");
+    assert!(failures.len() == 1 && failures[0].contains("no IPv4 default route"), "{failures:?}");
 }
 
 /// The status port passes every check, while the servers do not listen where the clients' packets arrive.

@@ -319,7 +319,7 @@ fn retries_hide_one_failing_backend_but_not_two() {
         ([(5, 5), WORKS, WORKS], 2, (1, 1)),
     ] {
         let cluster = Cluster::with("...", ".", |service| {
-            service.method = phalanx_flow::Method::Snat;
+            service.method = Method::Snat;
             service.retries = Some(retries);
         });
         let service = cluster.service();

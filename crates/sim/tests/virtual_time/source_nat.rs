@@ -168,6 +168,15 @@ fn servers_with_firewalls_pass_all_checkers() {
     assert_no_violations(0..20, Options { snat: true, firewalls: true, ..Options::default() });
 }
 
+/// In these seeds, a refusal moves the SYN of a reused tuple whose packets enter at a member with `cache = "all"`.
+#[test]
+fn moved_syn_leaves_no_cache_with_its_first_backend() {
+    for seed in [1, 93, 176] {
+        let report = runner::run(seed, Options { snat: true, firewalls: true, ..Options::default() });
+        assert!(report.violations.is_empty(), "seed {seed}: {:?}", report.violations);
+    }
+}
+
 #[test]
 fn clients_of_a_silent_server_are_served_by_another() {
     for name in ["backend-ignores", "leave,backend-ignores"] {

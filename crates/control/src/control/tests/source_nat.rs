@@ -616,3 +616,22 @@ fn syn_stays_if_its_retransmission_is_answered_or_a_member_is_suspected() {
     cluster.show(view);
     assert!((0..5).all(|_| cluster.ignore_syn(n).1.is_none()));
 }
+
+/// Sources belong to a row and a backend. If the row decided the backend, all backends would share one backend's capacity.
+#[test]
+fn connections_of_one_row_reach_different_backends() {
+    let cluster = snat(10, 0);
+    let mut rows = BTreeMap::<u16, Vec<u16>>::new();
+    for n in 0..60_000 {
+        rows.entry(phalanx_flow::flow_hash(FlowSeed([1, 2]), &key(n)) as u16).or_default().push(n);
+    }
+    let fullest = rows.into_values().max_by_key(Vec::len).expect("a row");
+    let backend_of = |n: &u16| {
+        let syn = cluster.segment(1, key(*n), SYN, CLIENT, 0).to_server.expect("a SYN");
+        let hashed =
+            cluster.members[&1].0.planner().hashed_backend(&key(*n)).and_then(|(_, backend)| backend);
+        assert_eq!(hashed.map(|backend| backend.address), Some(syn.key.destination), "the daemon agrees");
+        syn.key.destination
+    };
+    assert!(fullest.iter().map(backend_of).collect::<BTreeSet<_>>().len() > 1, "{fullest:?}");
+}

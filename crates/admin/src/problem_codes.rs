@@ -83,7 +83,7 @@ codes! {
         "Clients' SYNs reach a service, but a twentieth or more of their handshakes do not complete"
         "Check the likely causes that the problem names; `phalanx doctor` tests some of them";
     /// It is only a warning if members [retry the SYNs](../set-up/source-nat.md#retries) on other backends, unless several
-    /// backends fail all their clients.
+    /// backends are silent, or more refuse than `retries` allows.
     /// Members judge the handshakes of the last 48 s, so it can last until 70 s after the repair.
     /// See [clients cannot connect](../on-call/symptoms.md#clients-cannot-connect-although-the-backends-are-healthy), and
     /// [ejection](../operate/failed-backends.md#backends-that-pass-their-checks-and-fail-their-clients).

@@ -99,8 +99,9 @@ pub fn judge_services(
     for service in services {
         if let Some((own, all)) = own.get(&service.key()).zip(all.get(&service.key())) {
             let has_affinity = service.affinity.is_some();
+            let tolerated = tolerated_backends(service, reports.refused.contains(&service.key()));
             if let Some(verdict) = judge(all, has_affinity) {
-                findings.add(service, &verdict, Extent::All);
+                findings.add(service, &verdict, Extent::All, tolerated);
                 // An ejection needs every member's evidence, because the backend may work for a member that did not
                 // reply.
                 if let Verdict::Backends(backends) = verdict
@@ -112,9 +113,9 @@ pub fn judge_services(
             } else if let Some(verdict) = judge(own, has_affinity)
                 .filter(|_| !reports.refused.contains(&service.key()) && is_significant(own, all, members))
             {
-                findings.add(service, &verdict, Extent::Through(reports.local));
+                findings.add(service, &verdict, Extent::Through(reports.local), tolerated);
             } else if let Some(verdict) = judge_share(all, has_affinity) {
-                findings.add(service, &verdict, Extent::Share);
+                findings.add(service, &verdict, Extent::Share, tolerated);
             }
         }
         findings.add_silent(service, &reports.silent);
@@ -165,7 +166,7 @@ impl Findings {
     }
 
     /// Adds a failure for the service or for each failing backend, with the likely causes.
-    fn add(&mut self, service: &ServiceSpec, verdict: &Verdict, extent: Extent) {
+    fn add(&mut self, service: &ServiceSpec, verdict: &Verdict, extent: Extent, tolerated: usize) {
         let name = &service.name;
         let causes = likely_causes(service.method, *verdict == Verdict::Service);
         // A complete outage looks like a share while the evidence still has earlier successes.
@@ -182,9 +183,9 @@ impl Findings {
             self.failures.insert((name.clone(), None), detail);
             return;
         };
-        // If several backends fail all their clients, a retry often meets a second one, and clients give up.
-        let has_retries = service.method == Method::Snat && service.retries_in_force() > 0;
-        let is_hidden_by_retries = has_retries && (failing.len() == 1 || matches!(extent, Extent::Share));
+        // A retry seldom fails too while the backends fail only a share of their clients.
+        let fully_failing = if matches!(extent, Extent::Share) { 1 } else { failing.len() };
+        let is_hidden_by_retries = fully_failing <= tolerated;
         for backend in service.backends.iter().filter(|backend| failing.contains(&backend.key())) {
             let detail = format!(
                 "{who} cannot connect to backend {} of service {name}{path}, although other backends work; likely causes: {causes}",
@@ -199,6 +200,14 @@ impl Findings {
 }
 
 /// Adds one member's evidence to `all`, grouped by service.
+/// The number of a service's backends that may fail while retries still serve every client.
+///
+/// A refusal is retried at once. A silent backend costs over a second, so clients that meet two of those often give up.
+fn tolerated_backends(service: &ServiceSpec, are_refusing: bool) -> usize {
+    let retries = if service.method == Method::Snat { service.retries_in_force() as usize } else { 0 };
+    if are_refusing { retries } else { retries.min(1) }
+}
+
 fn by_service(mut all: ByService, evidence: Vec<(ServiceBackend, Evidence)>) -> ByService {
     for ((service, backend), evidence) in evidence {
         all.entry(service).or_default().push((backend, evidence));

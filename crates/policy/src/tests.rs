@@ -308,15 +308,18 @@ fn handshakes_are_judged_by_all_members_and_eject_only_if_all_have_replied() {
 }
 
 #[test]
-fn retries_hide_one_failing_backend_but_not_two() {
+fn retries_hide_refusing_backends_but_only_one_silent_backend() {
     const WORKS: (u64, usize) = (10, 0);
     const FAILS: (u64, usize) = (0, 10);
-    // The outcomes of each backend, the service's retries, and the numbers of failing backends and of those that retries hide.
-    for (counts, retries, expected) in [
-        ([FAILS, WORKS, WORKS], 2, (1, 1)),
-        ([FAILS, WORKS, WORKS], 0, (1, 0)),
-        ([FAILS, FAILS, WORKS], 2, (2, 0)),
-        ([(5, 5), WORKS, WORKS], 2, (1, 1)),
+    // The outcomes of each backend, the service's retries, whether the failures are refusals, and the numbers of failing
+    // backends and of those that retries hide.
+    for (counts, retries, are_refusing, expected) in [
+        ([FAILS, WORKS, WORKS], 2, false, (1, 1)),
+        ([FAILS, WORKS, WORKS], 0, false, (1, 0)),
+        ([FAILS, FAILS, WORKS], 2, false, (2, 0)),
+        ([FAILS, FAILS, WORKS], 2, true, (2, 2)),
+        ([FAILS, FAILS, WORKS], 1, true, (2, 0)),
+        ([(5, 5), WORKS, WORKS], 2, false, (1, 1)),
     ] {
         let cluster = Cluster::with("...", ".", |service| {
             service.method = Method::Snat;
@@ -326,7 +329,7 @@ fn retries_hide_one_failing_backend_but_not_two() {
         let reports = Reports {
             local: LOCAL,
             own: evidence(service, counts),
-            refused: [].into(),
+            refused: if are_refusing { [service.key()].into() } else { [].into() },
             silent: [(service.key(), backend(0))].into(),
             peers: vec![],
             is_complete: true,

@@ -213,6 +213,8 @@ fn wait_that_times_out_says_what_has_changed() {
     let site = start();
     let first = site.backend_address(1);
     apply(&site, &site.web());
+    // Without a connection, a fast machine finishes the wait within the timer's resolution.
+    let _connections = site.open_many();
     for (line, is_changed) in [("drain B", true), ("drain B", false), ("backend remove web B", true)] {
         let line = line.replace('B', &first) + " --wait --timeout 0s --json";
         let output = site.phalanx(1, &line.split(' ').collect::<Vec<_>>());

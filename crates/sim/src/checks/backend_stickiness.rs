@@ -35,9 +35,6 @@ const RESTORED: Duration = Duration::from_millis(7_500);
 /// The time allowed for merging after a partition: retries to down members, hellos and the join.
 const MERGED: Duration = Duration::from_secs(25);
 
-/// A full flow table takes a UDP flow for finished if it has lasted less than this, and has been silent for as long.
-const EXCHANGE: Duration = Duration::from_secs(1);
-
 /// Checks that each connection stays on its backend.
 #[derive(Debug, Default)]
 pub struct Sticky {
@@ -364,13 +361,6 @@ impl Checker for Sticky {
             // A full table evicts dormant records without counting them as refused.
             _ if flow.key.protocol == TCP && world.settings.cramped.is_none() => {
                 world.settings.idle + world.settings.dormant()
-            }
-            // It also evicts a UDP flow that has been in use only briefly, and then silent.
-            _ if flow.key.protocol != TCP
-                && world.settings.cramped.is_some()
-                && flow.established.is_some_and(|at| flow.forwarded < at + EXCHANGE) =>
-            {
-                EXCHANGE
             }
             _ => world.settings.idle,
         };

@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 
 use phalanx_config::Config;
-use phalanx_host::OwnServers;
+use phalanx_host::{OwnServers, PeerBonds};
 use phalanx_membership::{KeyRing, View};
 use phalanx_netlink::{DiscoveryPacket, Family, Waker};
 use phalanx_status::Problems;
@@ -59,14 +59,21 @@ impl L2Announcer {
         config: &Config,
         advertiser: &Arc<Advertiser>,
         own_servers: OwnServers,
+        peer_bonds: PeerBonds,
         problems: &Problems,
     ) -> anyhow::Result<Option<Self>> {
         if !advertiser.needs_l2_announcer() {
             return Ok(None);
         }
         let state = Arc::<ThreadState>::default();
-        let worker =
-            Worker::open(config, Arc::clone(&state), Arc::clone(advertiser), own_servers, problems.clone())?;
+        let worker = Worker::open(
+            config,
+            Arc::clone(&state),
+            Arc::clone(advertiser),
+            own_servers,
+            peer_bonds,
+            problems.clone(),
+        )?;
         let waker = worker.waker();
         let thread = std::thread::Builder::new().name("neighbours".to_owned()).spawn(move || worker.run())?;
         Ok(Some(Self { state, waker, thread: Some(thread) }))

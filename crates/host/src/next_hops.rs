@@ -10,6 +10,7 @@ mod local_backend;
 mod nat_host_check;
 mod obstacle;
 mod own_servers;
+mod peer_bonds;
 mod probe_schedule;
 mod resolver;
 
@@ -32,6 +33,7 @@ use self::local_backend::LocalBackend;
 pub use self::nat_host_check::nat_obstacles;
 pub use self::obstacle::{Obstacle, Role, Unreachable};
 pub use self::own_servers::OwnServers;
+pub use self::peer_bonds::PeerBonds;
 use self::resolver::Resolver;
 use crate::path_mtu::cache::PathMtus;
 use crate::shared_vips::SharedVips;
@@ -64,6 +66,7 @@ pub struct NextHopDriver {
     stop: Arc<AtomicBool>,
     routers: Routers,
     own_servers: OwnServers,
+    peer_bonds: PeerBonds,
     waker: Waker,
     thread: Option<JoinHandle<()>>,
 }
@@ -112,8 +115,10 @@ impl NextHopDriver {
             || Netlink::open().context("cannot open a netlink socket for routes and neighbours");
         let arp_limit = Arc::default();
         let own_servers = OwnServers::default();
+        let peer_bonds = PeerBonds::new(waker.clone());
         let task = Task {
             own_servers: own_servers.clone(),
+            peer_bonds: peer_bonds.clone(),
             arp_limit: Arc::clone(&arp_limit),
             monitor,
             routers: routers.clone(),
@@ -148,6 +153,7 @@ impl NextHopDriver {
             stop,
             routers,
             own_servers,
+            peer_bonds,
             waker,
             thread: Some(thread),
         })
@@ -194,6 +200,11 @@ impl NextHopDriver {
         self.own_servers.clone()
     }
 
+    /// Returns the handle by which the ARP and NDP thread reports the peers' bonds.
+    pub fn peer_bonds(&self) -> PeerBonds {
+        self.peer_bonds.clone()
+    }
+
     /// Returns a handle that wakes the thread, for example after a new path MTU was learned.
     pub fn waker(&self) -> Waker {
         self.waker.clone()
@@ -234,6 +245,7 @@ struct Task {
     resolver: Resolver,
     local_backend: LocalBackend,
     own_servers: OwnServers,
+    peer_bonds: PeerBonds,
     /// `forwarder.interfaces`.
     interfaces: Vec<String>,
     client_subnets: ClientSubnets,
@@ -260,6 +272,7 @@ impl Task {
         let mut learned = 0;
         let mut lost_members = Vec::new();
         let mut served_ports = Vec::new();
+        let mut bonds = peer_bonds::Bonds::new();
         while !self.stop.load(Ordering::Relaxed) {
             let until = if is_stale { earliest } else { latest.min(tick) };
             let changes = self.wait(until.saturating_duration_since(Instant::now()));
@@ -276,6 +289,9 @@ impl Task {
             let served_now = lock(&self.served_ports).clone();
             is_new |= served_now != served_ports;
             served_ports = served_now;
+            let bonds_now = self.peer_bonds.get();
+            is_new |= bonds_now != bonds;
+            bonds = bonds_now;
             if changes.overrun {
                 self.resolver.reread_neighbours();
             }
@@ -303,6 +319,7 @@ impl Task {
             }
             if is_new {
                 let mut hops = self.resolver.resolve(&destinations, now);
+                peer_bonds::add_ports(&mut hops.local.member_macs, &bonds);
                 self.local_backend.use_second_macs(&destinations, &mut hops.next_hops);
                 hops.next_hops.client_subnets = self.client_subnets.current().to_vec();
                 hops.next_hops.shared_vips = self.shared_vips.current().clone();

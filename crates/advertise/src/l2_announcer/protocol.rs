@@ -54,6 +54,8 @@ pub(super) struct Speaker {
     paced: ArpQueue,
     outgoing: VecDeque<(u32, Vec<u8>)>,
     links_changed: bool,
+    /// The MAC addresses of a peer's bond, as the last hello listed them.
+    listed_bond: Option<Vec<Mac>>,
 }
 
 #[derive(Debug)]
@@ -80,7 +82,13 @@ impl Speaker {
             paced: ArpQueue::default(),
             outgoing: VecDeque::new(),
             links_changed: false,
+            listed_bond: None,
         }
+    }
+
+    /// Returns the MAC addresses of a peer's bond, if the packet that was just handled lists them.
+    pub(super) const fn poll_bond(&mut self) -> Option<Vec<Mac>> {
+        self.listed_bond.take()
     }
 
     pub(super) const fn conflicts(&mut self) -> &mut ConflictDetector {
@@ -249,7 +257,11 @@ impl Speaker {
         if let Some(hello) = Hello::parse(packet).filter(|hello| hello.cluster == self.cluster) {
             if let Some(lan) = self.lans.get_mut(&index).filter(|lan| lan.segment.mac != from) {
                 let mut changes = Changes::default();
-                for &mac in std::iter::once(&from).chain(listed_macs(packet)) {
+                let bond = listed_macs(packet);
+                if !bond.is_empty() {
+                    self.listed_bond = Some(bond.to_vec());
+                }
+                for &mac in std::iter::once(&from).chain(bond) {
                     let found = lan.adjacencies.handle_hello(now, mac, &hello);
                     if found.senders {
                         self.conflicts.handle_new_member(phalanx_netlink::Mac(mac), hello.member);
@@ -620,6 +632,7 @@ mod tests {
     #[test]
     fn members_recognise_every_port_of_a_peers_bond() {
         let mut pair = on_bonds();
+        assert_eq!(pair.members[0].poll_bond(), Some(vec![[2; 6], [12; 6]]));
         let mut frame = request(1);
         frame[6..12].fill(11);
         pair.deliver(1, &frame, &Offering(2));

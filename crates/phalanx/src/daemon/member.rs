@@ -174,8 +174,9 @@ impl Member {
         if let Some(routes) = &routes {
             routes.clone().spawn(Arc::clone(&advertiser));
         }
-        let l2_announcer = L2Announcer::start(file, &advertiser, next_hops.own_servers(), &problems)
-            .context("cannot answer ARP and NDP")?;
+        let l2_announcer =
+            L2Announcer::start(file, &advertiser, next_hops.own_servers(), next_hops.peer_bonds(), &problems)
+                .context("cannot answer ARP and NDP")?;
         let advertising = Advertising {
             trackers: Trackers::start(&file.trackers, Arc::clone(&advertiser)),
             hooks: Hooks::start(file, Arc::clone(&advertiser), problems.clone()),

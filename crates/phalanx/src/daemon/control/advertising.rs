@@ -179,8 +179,13 @@ impl Advertising {
     /// Starts answering ARP and NDP once a reload has added the first gateway. Without `member.answer_arp` the thread
     /// forwards no packets, so it needs no keys, and holds no source address.
     fn start_l2_announcer(&mut self, file: &Config, view: &Arc<View>) {
-        let started =
-            L2Announcer::start(file, &self.advertiser, phalanx_host::OwnServers::default(), &self.problems);
+        let started = L2Announcer::start(
+            file,
+            &self.advertiser,
+            phalanx_host::OwnServers::default(),
+            phalanx_host::PeerBonds::default(),
+            &self.problems,
+        );
         let failure = started.as_ref().err().map(|error| {
             let detail = format!("this member cannot advertise the gateways of NAT backends: {error:#}");
             condition!(Code::AdvertisingFails, Severity::Warning, "cannot answer ARP and NDP", detail)

@@ -258,7 +258,11 @@ impl Forwarder for XdpForwarder {
     }
 
     fn send_echo(&self, to: MemberSlot, token: u64) -> Result<(), SendError> {
-        let frame = rewrite::echo_frame(&self.engine.batch(), to, token)?;
+        let batch = self.engine.batch();
+        let frame = rewrite::echo_frame(&batch, to, token)?;
+        if frame.needs_own_source(batch.next_hops()) {
+            return Ok(self.frames.send_unbalanced(frame.interface, &frame.bytes)?);
+        }
         Ok(self.frames.send(frame.interface, &frame.bytes)?)
     }
 

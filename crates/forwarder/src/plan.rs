@@ -252,6 +252,8 @@ pub struct NextHops {
     /// The destination MAC address of the requests to this host's own servers with source NAT. They return on a receiving
     /// interface, and are no frames for another host.
     pub own_server_mac: Option<[u8; 6]>,
+    /// The indexes of the interfaces on a bond that may replace a frame's source MAC address by that of a port.
+    pub balancing_bonds: BTreeSet<u32>,
 }
 
 /// The next hop of each [`ecmp_bucket`].

@@ -5,6 +5,7 @@
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
+use std::sync::OnceLock;
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
@@ -13,17 +14,24 @@ use crate::Mac;
 /// Length of an Ethernet header.
 const HEADER: usize = 14;
 
+/// `ETH_P_802_EX1`, which is reserved for experiments. No part of the kernel knows this protocol.
+const UNKNOWN_PROTOCOL: u16 = 0x88b5;
+
 /// Sends single Ethernet frames, and receives none.
 ///
 /// Reuse one sender: closing a packet socket waits for an RCU grace period (`packet_release` in
 /// `net/packet/af_packet.c`). That takes tens of milliseconds, or seconds while the kernel verifies a BPF program.
 #[derive(Debug)]
-pub struct FrameSender(OwnedFd);
+pub struct FrameSender {
+    socket: OwnedFd,
+    /// Sends frames with the header that they have. Few hosts need it, so it is opened at its first use.
+    verbatim: OnceLock<OwnedFd>,
+}
 
 impl FrameSender {
     /// Opens the socket in the calling thread's network namespace.
     pub fn open() -> io::Result<Self> {
-        Ok(Self(socket_with(AddressFamily::PACKET, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?))
+        Ok(Self { socket: packet_socket(SocketType::DGRAM)?, verbatim: OnceLock::new() })
     }
 
     /// Sends a frame without blocking. The interface's MAC address replaces the frame's source address.
@@ -32,48 +40,73 @@ impl FrameSender {
         else {
             return Err(io::ErrorKind::InvalidInput.into());
         };
-        self.send_to(interface, Mac([a, b, c, d, e, f]), u16::from_be_bytes([t, u]), packet)
+        send_to(&self.socket, interface, Mac([a, b, c, d, e, f]), u16::from_be_bytes([t, u]), packet)
+    }
+
+    /// Sends a frame on an Ethernet interface without blocking, so that a bond leaves its source MAC address unchanged.
+    ///
+    /// A `balance-tlb` or `balance-alb` bond spreads only what its sender declares as IP over its ports, and sends all else
+    /// through the port that has its own address (`bond_xmit_tlb_slave_get` in drivers/net/bonding/bond_alb.c).
+    pub fn send_unbalanced(&self, interface: u32, frame: &[u8]) -> io::Result<()> {
+        let socket = if let Some(socket) = self.verbatim.get() {
+            socket
+        } else {
+            let opened = packet_socket(SocketType::RAW)?;
+            self.verbatim.get_or_init(|| opened)
+        };
+        send_to(socket, interface, Mac::default(), UNKNOWN_PROTOCOL, frame)
     }
 
     /// Sends an IPv4 or IPv6 packet to a neighbour without blocking.
     pub(crate) fn send_ip(&self, interface: u32, neighbour: Mac, packet: &[u8]) -> io::Result<()> {
         let is_ipv6 = packet.first().is_some_and(|first| first >> 4 == 6);
-        self.send_to(
+        send_to(
+            &self.socket,
             interface,
             neighbour,
             if is_ipv6 { libc::ETH_P_IPV6 } else { libc::ETH_P_IP } as u16,
             packet,
         )
     }
+}
 
-    fn send_to(&self, interface: u32, neighbour: Mac, ethertype: u16, packet: &[u8]) -> io::Result<()> {
-        let Mac([a, b, c, d, e, f]) = neighbour;
-        let address = libc::sockaddr_ll {
-            sll_family: libc::AF_PACKET as u16,
-            sll_protocol: ethertype.to_be(),
-            sll_ifindex: interface.cast_signed(),
-            sll_hatype: 0,
-            sll_pkttype: 0,
-            sll_halen: 6,
-            sll_addr: [a, b, c, d, e, f, 0, 0],
-        };
-        // SAFETY: `packet` and `address` outlive the call, and the lengths passed are their sizes.
-        let sent = unsafe {
-            libc::sendto(
-                self.0.as_raw_fd(),
-                packet.as_ptr().cast(),
-                packet.len(),
-                libc::MSG_DONTWAIT,
-                (&raw const address).cast(),
-                size_of_val(&address) as libc::socklen_t,
-            )
-        };
-        if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
-    }
+fn packet_socket(kind: SocketType) -> io::Result<OwnedFd> {
+    Ok(socket_with(AddressFamily::PACKET, kind, SocketFlags::CLOEXEC, None)?)
+}
+
+fn send_to(
+    socket: &OwnedFd,
+    interface: u32,
+    neighbour: Mac,
+    ethertype: u16,
+    packet: &[u8],
+) -> io::Result<()> {
+    let Mac([a, b, c, d, e, f]) = neighbour;
+    let address = libc::sockaddr_ll {
+        sll_family: libc::AF_PACKET as u16,
+        sll_protocol: ethertype.to_be(),
+        sll_ifindex: interface.cast_signed(),
+        sll_hatype: 0,
+        sll_pkttype: 0,
+        sll_halen: 6,
+        sll_addr: [a, b, c, d, e, f, 0, 0],
+    };
+    // SAFETY: `packet` and `address` outlive the call, and the lengths passed are their sizes.
+    let sent = unsafe {
+        libc::sendto(
+            socket.as_raw_fd(),
+            packet.as_ptr().cast(),
+            packet.len(),
+            libc::MSG_DONTWAIT,
+            (&raw const address).cast(),
+            size_of_val(&address) as libc::socklen_t,
+        )
+    };
+    if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 impl AsFd for FrameSender {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.0.as_fd()
+        self.socket.as_fd()
     }
 }

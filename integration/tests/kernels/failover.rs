@@ -21,11 +21,14 @@ const CONNECTIONS: usize = 100;
 const FAILOVER_LIMIT: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(20);
 
+/// The kind of a member's interface.
 #[derive(Clone, Copy)]
-enum Link {
+pub(crate) enum Link {
     Veth,
-    Bond,
+    /// A bond of two ports, with this mode and further options.
+    Bond(&'static str),
     Vlan,
+    Bridge,
 }
 
 #[test]
@@ -40,7 +43,7 @@ fn failover_breaks_nothing_with_xdp() {
 
 #[test]
 fn failover_breaks_nothing_on_a_bond() {
-    assert_eq!(broken_by_failover("rawsock", Link::Bond, true), 0);
+    assert_eq!(broken_by_failover("rawsock", Link::Bond("active-backup"), true), 0);
 }
 
 #[test]
@@ -174,16 +177,16 @@ impl LanMember {
 }
 
 /// Gives `host` an `eth0` of this kind on the LAN, and returns the names of the router's ports.
-fn attach(site: &GuestSite, host: &Host, link: Link, port: &str) -> Vec<String> {
+pub(crate) fn attach(site: &GuestSite, host: &Host, link: Link, port: &str) -> Vec<String> {
     let mut ports = vec![port.to_owned()];
     match link {
         Link::Veth => site.plug(host, "eth0", port),
-        Link::Bond => {
+        Link::Bond(mode) => {
             ports.push(format!("{port}b"));
             site.plug(host, "port0", &ports[0]);
             site.plug(host, "port1", &ports[1]);
             host.ip(&format!(
-                "link add eth0 mtu {MTU} type bond mode active-backup miimon 100\n\
+                "link add eth0 mtu {MTU} type bond mode {mode} miimon 100\n\
                  link set port0 master eth0\n\
                  link set port1 master eth0"
             ));
@@ -196,6 +199,10 @@ fn attach(site: &GuestSite, host: &Host, link: Link, port: &str) -> Vec<String> 
                  link set {port}.7 master br0 up"
             ));
             host.ip("link set port0 up\nlink add eth0 link port0 type vlan id 7");
+        }
+        Link::Bridge => {
+            site.plug(host, "port0", port);
+            host.ip("link add eth0 type bridge mcast_snooping 0\nlink set port0 master eth0 up");
         }
     }
     ports

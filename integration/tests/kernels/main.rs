@@ -13,6 +13,7 @@ mod interfaces;
 mod many_vips;
 mod migration;
 mod network_fixture;
+mod pairs;
 mod rawsock;
 mod reload;
 mod smoke;

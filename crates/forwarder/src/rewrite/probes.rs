@@ -9,7 +9,7 @@ use phalanx_flow::{BackendId, FlowKey, MemberSlot, Method, flow_hash};
 
 use super::{Offload, Sink, link_header, with_headroom};
 use crate::engine::Batch;
-use crate::plan::PlanMember;
+use crate::plan::{NextHops, PlanMember};
 use crate::{Drop, SendError};
 
 /// The length of the token that follows an echo's hand-off header.
@@ -22,6 +22,15 @@ pub struct LocalFrame {
     pub interface: u32,
     /// The whole frame.
     pub bytes: Vec<u8>,
+}
+
+impl LocalFrame {
+    /// Returns true if a bond might give this echo request the source MAC address of a port.
+    ///
+    /// The BPF programs reply to that address, and a `balance-tlb` bond discards what arrives on its other ports.
+    pub fn needs_own_source(&self, next_hops: &NextHops) -> bool {
+        next_hops.balancing_bonds.contains(&self.interface)
+    }
 }
 
 /// The outer headers of a hand-off to `member`.

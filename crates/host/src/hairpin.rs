@@ -7,7 +7,7 @@
 //! device and its routes however the process ends.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd as _, BorrowedFd};
 
 use phalanx_flow::encap::{GENEVE_LENGTH, HandOffHeader, hand_off_bytes};
@@ -24,6 +24,8 @@ const LOCAL_TABLE: u32 = 255;
 const PACKET_BYTES: usize = 9216;
 /// The most packets relayed per call, so that ARP requests do not wait.
 const PACKETS_AT_ONCE: usize = 64;
+/// The link-local address that the device has for a moment in [`invalidate_cached_ipv6_routes`].
+const TRANSIENT_ADDRESS: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0x5051);
 
 /// The routes by which local programs reach VIPs, and their TUN device once it has been needed.
 #[derive(Debug)]
@@ -152,6 +154,7 @@ impl Hairpin {
             wanted.get(vip) == Some(source)
                 || netlink.delete_route(&route(*vip)).is_err_and(|error| !error.is_not_found())
         });
+        let mut has_new_ipv6_route = false;
         for (vip, source) in wanted {
             // Leave a VIP alone that the operator routes differently, for example to this host.
             let is_on_link = |netlink: &mut Netlink| {
@@ -160,13 +163,29 @@ impl Hairpin {
             };
             if !self.routes.contains_key(vip) && (table != LOCAL_TABLE || is_on_link(netlink)) {
                 match netlink.add_route(&Route { source: Some(*source), ..route(*vip) }) {
-                    Ok(()) => self.routes.extend([(*vip, *source)]),
+                    Ok(()) => {
+                        self.routes.insert(*vip, *source);
+                        has_new_ipv6_route |= vip.is_ipv6();
+                    }
                     Err(error) => result = Err(error.into()),
                 }
             }
         }
+        if has_new_ipv6_route {
+            invalidate_cached_ipv6_routes(netlink, index)?;
+        }
         result
     }
+}
+
+/// Makes the host's open IPv6 sockets look their routes up again.
+///
+/// A socket keeps its route until the table of that route changes, so it would miss a new route in another table for about
+/// 30 s. The removal of any address invalidates all cached routes (`__ipv6_ifa_notify` in net/ipv6/addrconf.c).
+fn invalidate_cached_ipv6_routes(netlink: &mut Netlink, index: u32) -> phalanx_netlink::Result<()> {
+    let address = Address { index, address: TRANSIENT_ADDRESS.into(), prefix: 128 };
+    netlink.add_address(&address)?;
+    netlink.delete_address(&address)
 }
 
 impl Device {

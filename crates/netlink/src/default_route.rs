@@ -17,7 +17,7 @@ impl Netlink {
     ///
     /// On a host with more specific routes for everything, such as a full BGP table, it is a global address.
     pub fn default_destination(&mut self, family: Family) -> IpAddr {
-        let [reserved, global @ ..] = candidates(family);
+        let [reserved, global @ ..] = remote_addresses(family);
         let is_uncovered = |address: &IpAddr| match self.lookup_route(&Lookup::to(*address)) {
             Ok(route) => route.prefix == 0,
             // A route that rejects packets causes another error.
@@ -27,7 +27,8 @@ impl Netlink {
     }
 }
 
-fn candidates(family: Family) -> [IpAddr; 5] {
+/// Addresses on other networks, for lookups. At least one of them follows the default route on nearly every host.
+pub fn remote_addresses(family: Family) -> [IpAddr; 5] {
     let (reserved, [a, b, c, d]) = match family {
         Family::V4 => (RESERVED_V4.into(), GLOBAL_V4.map(|first| IpAddr::from([first, 0, 0, 1]))),
         Family::V6 => (RESERVED_V6.into(), GLOBAL_V6.map(|first| IpAddr::from([first, 0, 0, 0, 0, 0, 0, 1]))),

@@ -47,6 +47,7 @@ pub use address::Address;
 pub use bridge_netfilter::bridges_call_netfilter;
 pub use change_monitor::{Changes, Monitor, Waker};
 pub use classic_bpf::BpfInstruction;
+pub use default_route::remote_addresses;
 pub use discovery::{DiscoveryPacket, DiscoverySocket};
 pub use error::Error;
 pub use ethernet_sender::FrameSender;

@@ -5,6 +5,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use phalanx_netlink::{Family, remote_addresses};
+
 /// The reason why a tunnel has no outer source address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
 pub enum NoSource {
@@ -52,8 +54,9 @@ pub fn for_health_check(
         return Some(member);
     }
     // A member that is a backend has the VIP itself, so only the route to a neighbour shows its address on that subnet.
-    [backend, vip, neighbour(vip), outside(vip)]
+    [backend, vip, neighbour(vip)]
         .into_iter()
+        .chain(remote_addresses(Family::of(vip)))
         .filter(|destination| destination.is_ipv4() == vip.is_ipv4())
         .filter_map(route_source)
         .find(|source| *source != vip && (is_routable(*source) || backend.is_loopback()))
@@ -119,6 +122,9 @@ mod tests {
         let with_default_route = |to| Some(if to == vip { vip } else { own });
         assert_eq!(for_health_check(member, vip, backend, with_default_route), Some(own));
         assert_eq!(for_health_check(member, vip, backend, |to| (to == vip).then_some(vip)), None);
+        let without_bogons =
+            |to: IpAddr| if to == vip { Some(vip) } else { to.to_string().starts_with("24").then_some(own) };
+        assert_eq!(for_health_check(member, vip, backend, without_bogons), Some(own));
         assert_eq!(for_health_check(member, ip("192.0.2.1"), backend, |_| None), Some(member));
     }
 }

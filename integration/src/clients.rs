@@ -112,14 +112,24 @@ pub fn is_served_from(client: &Netns, vip: SocketAddr) -> bool {
     client.enter(|| (0..12).all(|_| connect(vip, Duration::from_millis(900)).is_ok())).unwrap()
 }
 
-/// Connections that are used only on demand.
+/// Connections that are used only on demand, each with its server's ID.
 #[derive(Debug)]
-pub struct Idle(Vec<TcpStream>);
+pub struct Idle(Vec<(TcpStream, u8)>);
 
 impl Idle {
     /// Opens `count` connections.
     pub fn open(client: &Netns, vip: SocketAddr, count: usize) -> Self {
-        Self(client.enter(|| (0..count).map(|_| connect(vip, SOON).unwrap().0).collect()).unwrap())
+        Self(client.enter(|| (0..count).map(|_| connect(vip, SOON).unwrap()).collect()).unwrap())
+    }
+
+    /// Closes the connections to the server with this ID.
+    pub fn close_those_to(&mut self, server: u32) {
+        self.0.retain(|(_, id)| u32::from(*id) != server);
+    }
+
+    /// The number of open connections.
+    pub const fn count(&self) -> usize {
+        self.0.len()
     }
 
     /// Uses each connection once, and asserts that none is broken.
@@ -129,7 +139,12 @@ impl Idle {
 
     /// Uses each connection once.
     pub fn count_broken(&self) -> usize {
-        let sent: Vec<_> = self.0.iter().map(|mut stream| stream.write_all(&[0]).map(|()| stream)).collect();
+        let sent: Vec<_> = self
+            .0
+            .iter()
+            .map(|(stream, _)| stream)
+            .map(|mut stream| stream.write_all(&[0]).map(|()| stream))
+            .collect();
         sent.into_iter().map(|stream| stream?.read_exact(&mut [0])).filter(io::Result::is_err).count()
     }
 }

@@ -9,6 +9,7 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::os::fd::OwnedFd;
+use std::process::Command;
 use std::sync::Arc;
 
 use phalanx_forwarder::ForwarderKind;
@@ -16,7 +17,7 @@ use phalanx_lab::netns::Netns;
 use phalanx_netlink::{BpfInstruction, LoadedProgram, Tcx, TcxLink, switch_offloads_off};
 
 use crate::builder::{self, MTU, add_address, bridge, cable, host, prepare_for_xdp};
-use crate::{forwarder, ip};
+use crate::{forwarder, ip, stdout_of};
 
 /// The MTU between the members leaves room for hand-offs.
 const FRONT_MTU: u32 = 1600;
@@ -180,6 +181,22 @@ impl Network {
         self.router.sysctl(&redirects).unwrap();
     }
 
+    /// Makes each member's `eth0` a bridge with the port `uplink`, as on a hypervisor. `br_netfilter` is off.
+    pub fn use_bridges(&self) {
+        for (host, id) in self.members.iter().zip(1..) {
+            for command in ["address flush dev eth0", "link set eth0 down", "link set eth0 name uplink"] {
+                ip(host, command);
+            }
+            bridge((host, "eth0"), Some(&format!("02:00:00:00:01:{:02x}", 10 + id)));
+            ip(host, "link set uplink master eth0 up");
+            for family in FAMILIES {
+                add_address((host, "eth0"), family.member(id));
+                ip(host, &format!("route replace default via {}", family.router()));
+            }
+            set_bridge_netfilter(host, false);
+        }
+    }
+
     /// Adds a host that forwards nothing to the members' first subnet.
     pub fn add_host(&mut self, number: u8) -> Netns {
         let netns = host("bystander", false);
@@ -214,6 +231,25 @@ fn plug(switch: &Netns, (netns, interface): (&Netns, &str), subnet: u8, number: 
     builder::plug((switch, &format!("subnet{subnet}")), &port, (netns, interface), mtu);
     add_addresses(netns, interface, subnet, number);
     prepare_for_xdp((switch, &port), (netns, interface))
+}
+
+/// Sets whether the frames on the host's bridges pass its IP firewall. Loading the module `br_netfilter` turns that on.
+pub fn set_bridge_netfilter(host: &Netns, is_on: bool) {
+    let names = ["net/bridge/bridge-nf-call-iptables", "net/bridge/bridge-nf-call-ip6tables"];
+    let value = if is_on { "1" } else { "0" };
+    host.sysctl(&names.map(|name| (name, value))).expect("br_netfilter");
+}
+
+/// The verdict `TC_ACT_OK`, after which no other filter runs.
+pub const TC_ACCEPT: u32 = 0;
+/// The verdict `TC_ACT_UNSPEC`, which passes the packet to the next filter.
+pub const TC_CONTINUE: u32 = u32::MAX;
+
+/// Adds a filter with priority 1 to the `ingress` or `egress` of `eth0`, which returns `verdict` for every packet.
+pub fn add_foreign_filter(host: &Netns, direction: &str, verdict: u32) {
+    stdout_of(host, Command::new("tc").args("qdisc replace dev eth0 clsact".split(' ')));
+    let words = format!("filter add dev eth0 {direction} prio 1 bpf da bytecode");
+    stdout_of(host, Command::new("tc").args(words.split(' ')).arg(format!("1,6 0 0 {verdict}")));
 }
 
 /// Attaches a tc program that accepts every packet, in front of all others on `eth0`.

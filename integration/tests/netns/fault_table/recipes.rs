@@ -45,6 +45,10 @@ impl Recipe {
         (V4.address(if self == Self::Bgp { 9 } else { 1 }, 100), PORT).into()
     }
 
+    pub(super) fn has_servers_on_members(self) -> bool {
+        matches!(self, Self::FloatingIp | Self::SharedHosts)
+    }
+
     pub(super) fn has_udp(self) -> bool {
         self == Self::Direct
     }
@@ -95,7 +99,7 @@ impl Site {
     pub(super) fn start_in(recipe: Recipe, prepare: impl FnOnce(&Network)) -> Self {
         let mut network = network(recipe);
         prepare(&network);
-        let servers = if matches!(recipe, Recipe::FloatingIp | Recipe::SharedHosts) {
+        let servers = if recipe.has_servers_on_members() {
             network.members.iter().zip(1..).map(|(host, id)| Server::start(host, id, None)).collect()
         } else {
             vec![Server::start(&network.near, 0, recipe.has_udp().then(|| recipe.vip()))]

@@ -1,8 +1,9 @@
-//! The README's pair among firewalls and routers that are healthy, but different. Each test has some surroundings that do not
-//! interfere, and a cell each for no fault, a crash, a reboot and a clean restart.
+//! Members among firewalls and routers, and on hosts, that are healthy but different. Each test has a recipe, some surroundings
+//! that do not interfere, and a cell each for no fault, a crash, a reboot and a clean restart.
 //!
 //! A cell fails if a connection breaks, a client gets another's bytes, or a problem is false. Without a fault, the VIP must stay
-//! where it is. After the members' last probe, a cell uses its idle connections, and compares the members' count with the server's.
+//! where it is. After the members' last probe, a cell uses its idle connections, and compares the members' count with the servers'.
+//! If only the members' hosts differ, a cell also fails if a client stalls.
 
 mod settings;
 
@@ -11,8 +12,9 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use phalanx_integration::clients::{Idle, Traffic};
+use phalanx_integration::clients::{Idle, PORT, Traffic};
 use phalanx_integration::stdout_of;
+use phalanx_lab::netns::Netns;
 
 use self::settings::Surrounding;
 use super::faults::Fault;
@@ -24,6 +26,9 @@ const LEARNING: Duration = Duration::from_secs(3);
 
 /// The members probe the newest connections 65 s after a change of their holders.
 const LAST_PROBE: Duration = Duration::from_secs(67);
+
+/// Without a fault, a client may wait for one retransmitted SYN.
+const STALL_WITHOUT_FAULT: Duration = Duration::from_millis(2500);
 
 const IDLE: usize = 12;
 const PERIOD: Duration = Duration::from_millis(500);
@@ -41,9 +46,11 @@ struct Run {
     surroundings: &'static [Surrounding],
 }
 
-fn check(surroundings: &'static [Surrounding]) {
-    let site =
-        Site::start_in(Recipe::Pair, |network| surroundings.iter().for_each(|one| one.prepare(network)));
+fn check(recipe: Recipe, surroundings: &'static [Surrounding]) {
+    let mut programs = Vec::new();
+    let site = Site::start_in(recipe, |network| {
+        programs.extend(surroundings.iter().flat_map(|one| one.prepare(network)));
+    });
     sleep(LEARNING);
     surroundings.iter().for_each(|one| one.begin(&site));
     site.until_settled();
@@ -51,7 +58,7 @@ fn check(surroundings: &'static [Surrounding]) {
     let mut failures = Vec::new();
     for (name, fault) in CELLS {
         let found = run.run_cell(fault);
-        println!("| {surroundings:?} | {name} | {}", found.join("; "));
+        println!("| {recipe:?} | {surroundings:?} | {name} | {}", found.join("; "));
         failures.extend(found.iter().map(|failure| format!("{name}: {failure}")));
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
@@ -61,17 +68,26 @@ impl Run {
     /// Returns what has failed.
     fn run_cell(&mut self, fault: Option<(Fault, Target)>) -> Vec<String> {
         let holder = self.site.holder();
-        let id = if matches!(fault, Some((_, Target::Holder))) { holder } else { 3 - holder };
+        let recipe = self.site.recipe;
+        let next = holder % recipe.members() + 1;
+        let (id, survivor) =
+            if matches!(fault, Some((_, Target::Holder))) { (holder, next) } else { (next, holder) };
+        let gone = fault.is_some_and(|(fault, _)| fault.takes_server(recipe)).then_some(id);
+        let only_hosts_differ = self.surroundings.iter().all(|one| one.is_of_members());
         let client = &self.site.network.client;
-        let traffic = Traffic::start(client, self.site.host(3 - id), self.site.recipe.vip(), false);
-        let idle = Idle::open(client, self.site.recipe.vip(), IDLE);
+        let traffic = Traffic::start(client, self.site.host(survivor), recipe.vip(), recipe.has_udp());
+        let mut idle = Idle::open(client, recipe.vip(), IDLE);
+        if let Some(server) = gone {
+            idle.close_those_to(server);
+        }
         traffic.until_open();
         self.bar_new_connections(true);
 
         let mut failures = self.watch(WARM_UP, &[], Some(holder));
         if let Some((fault, _)) = fault {
             let injected = fault.inject(&mut self.site, id);
-            failures.extend(self.watch(LEAST_FAULT, fault.causes(Recipe::Pair), None));
+            let true_problems = [fault.causes(recipe), fault.consequences(recipe)].concat();
+            failures.extend(self.watch(LEAST_FAULT, &true_problems, None));
             fault.repair(&mut self.site, id, injected);
         } else {
             failures.extend(self.watch(2 * LEAST_FAULT, &[], Some(holder)));
@@ -79,7 +95,12 @@ impl Run {
         self.site.daemons.until_settled();
         self.bar_new_connections(false);
         self.site.until_settled();
-        failures.extend(traffic.finish().broken(None, |_| false));
+        let outcome = traffic.finish();
+        failures.extend(outcome.broken(gone, |_| false));
+        if only_hosts_differ {
+            let limit = fault.map_or(STALL_WITHOUT_FAULT, |(fault, _)| fault.stall_limit(recipe));
+            failures.extend(outcome.stalled_beyond(gone, limit));
+        }
         if !is_soon(LONGEST_RECOVERY, || self.false_problems(&[]).is_empty()) {
             failures.push(format!("problems stay: {:?}", self.false_problems(&[])));
         }
@@ -92,7 +113,7 @@ impl Run {
         if broken > 0 {
             failures.push(format!("{broken} idle connections broke"));
         } else if !is_soon(LONGEST_RECOVERY / 3, || {
-            (IDLE..=self.server_sockets()).contains(&self.active_connections())
+            (idle.count()..=self.server_sockets()).contains(&self.active_connections())
         }) {
             failures.push(format!(
                 "{} connections count as active, and the server has {}",
@@ -130,8 +151,21 @@ impl Run {
 
     /// The server keeps a socket whose client's FIN a NAT has dropped, so it may have more than the idle ones.
     fn server_sockets(&self) -> usize {
-        let filter = ["-Htn", "state", "established", "dst", "10.0.1.224/29"];
-        stdout_of(&self.site.network.near, Command::new("ss").args(filter)).lines().count()
+        let Site { recipe, network, .. } = &self.site;
+        let filter = match recipe {
+            Recipe::Direct | Recipe::FloatingIp => format!("src {}:{PORT}", recipe.vip().ip()),
+            _ => "dst 10.0.1.224/29".to_owned(),
+        };
+        let count = |host: &Netns| {
+            stdout_of(host, Command::new("ss").args(["-Htn", "state", "established"]).args(filter.split(' ')))
+                .lines()
+                .count()
+        };
+        if recipe.has_servers_on_members() {
+            network.members.iter().map(|host| count(host)).sum()
+        } else {
+            count(&network.near)
+        }
     }
 
     fn active_connections(&self) -> usize {
@@ -151,23 +185,39 @@ fn is_soon(limit: Duration, condition: impl Fn() -> bool) -> bool {
 }
 
 macro_rules! runs {
-    ($($name:ident: $($surrounding:ident),+;)*) => {$(
+    ($($name:ident: $recipe:ident, [$($surrounding:ident),+];)*) => {$(
         #[test]
         fn $name() {
-            check(&[$(Surrounding::$surrounding),+]);
+            check(Recipe::$recipe, &[$(Surrounding::$surrounding),+]);
         }
     )*};
 }
 
 runs! {
-    server_behind_dnat: Dnat, NoTimestamps, ClientNat;
-    server_behind_a_strict_firewall: StrictFirewall, SynCookies, ClientDrops;
-    server_behind_a_syn_proxy: SynProxy, ClientResets;
-    server_that_rejects_new_connections: RejectsNew;
-    server_that_drops_new_connections: DropsNew;
-    router_that_ignores_all_pings: MuteRouter, ChecksRefused;
-    router_that_ignores_one_member: RouterIgnoresOne;
-    router_that_limits_pings: RouterLimitsPings;
-    router_that_fails_over: VrrpBackup;
-    router_that_forwards_no_pings: RouterForwardsNoPings, ChecksDropped;
+    server_behind_dnat: Pair, [Dnat, NoTimestamps, ClientNat];
+    server_behind_a_strict_firewall: Pair, [StrictFirewall, SynCookies, ClientDrops];
+    server_behind_a_syn_proxy: Pair, [SynProxy, ClientResets];
+    server_that_rejects_new_connections: Pair, [RejectsNew];
+    server_that_drops_new_connections: Pair, [DropsNew];
+    router_that_ignores_all_pings: Pair, [MuteRouter, ChecksRefused];
+    router_that_ignores_one_member: Pair, [RouterIgnoresOne];
+    router_that_limits_pings: Pair, [RouterLimitsPings];
+    router_that_fails_over: Pair, [VrrpBackup];
+    router_that_forwards_no_pings: Pair, [RouterForwardsNoPings, ChecksDropped];
+
+    host_with_a_bridge_and_an_ingress_filter_and_source_nat: Pair, [Bridge, ForeignIngress];
+    host_with_bridge_netfilter_and_source_nat: Pair, [BridgeNetfilter];
+    host_with_an_egress_filter_and_source_nat: Pair, [ForeignEgress];
+
+    host_with_a_bridge_and_an_ingress_filter_and_shared_hosts: SharedHosts, [Bridge, ForeignIngress];
+    host_with_bridge_netfilter_and_shared_hosts: SharedHosts, [BridgeNetfilter];
+    host_with_an_egress_filter_and_shared_hosts: SharedHosts, [ForeignEgress];
+
+    host_with_a_bridge_and_an_ingress_filter_and_dsr: Direct, [Bridge, ForeignIngress];
+    host_with_bridge_netfilter_and_dsr: Direct, [BridgeNetfilter];
+    host_with_an_egress_filter_and_dsr: Direct, [ForeignEgress];
+
+    host_with_a_bridge_and_an_ingress_filter_and_floating_ip: FloatingIp, [Bridge, ForeignIngress];
+    host_with_bridge_netfilter_and_floating_ip: FloatingIp, [BridgeNetfilter];
+    host_with_an_egress_filter_and_floating_ip: FloatingIp, [ForeignEgress];
 }

@@ -1,9 +1,12 @@
-//! The firewalls and routers that are healthy, but differ from the plain network.
+//! The firewalls, routers and members' hosts that are healthy, but differ from the plain network.
 
 use phalanx_integration::clients::PORT;
-use phalanx_integration::network::{Family, Network};
+use phalanx_integration::network::{
+    Family, Network, TC_ACCEPT, add_foreign_filter, attach_accepting_program, set_bridge_netfilter,
+};
 use phalanx_integration::{ip, nft};
 use phalanx_lab::netns::Netns;
+use phalanx_netlink::TcxLink;
 
 use super::super::recipes::Site;
 
@@ -39,9 +42,22 @@ pub(super) enum Surrounding {
     /// The server's firewall does this with the health checks, and passes the clients.
     ChecksDropped,
     ChecksRefused,
+    /// The members' interface is a bridge.
+    Bridge,
+    /// The same, with `br_netfilter` and a stateful firewall, as on a container host.
+    BridgeNetfilter,
+    /// Another program has a tcx program and a filter on the members' ingress, which accept every packet.
+    ForeignIngress,
+    /// It has such a filter on their egress.
+    ForeignEgress,
 }
 
 impl Surrounding {
+    /// Returns true if this is a property of the members' own hosts.
+    pub(super) const fn is_of_members(self) -> bool {
+        matches!(self, Self::Bridge | Self::BridgeNetfilter | Self::ForeignIngress | Self::ForeignEgress)
+    }
+
     /// The problems that are true.
     pub(super) const fn problems(self) -> &'static [&'static str] {
         match self {
@@ -51,9 +67,9 @@ impl Surrounding {
         }
     }
 
-    /// Sets up what is there before the members start.
-    pub(super) fn prepare(self, network: &Network) {
-        let Network { near: server, client, router, .. } = network;
+    /// Sets up what is there before the members start. Returns the programs that stay attached as long as they live.
+    pub(super) fn prepare(self, network: &Network) -> Vec<TcxLink> {
+        let Network { near: server, client, router, members, .. } = network;
         let is_unknown = "meta l4proto tcp ct state invalid,new";
         match self {
             Self::Dnat => {
@@ -94,8 +110,27 @@ impl Surrounding {
             Self::RouterForwardsNoPings => {
                 self.add(router, "filter hook forward priority 0", "ip protocol icmp drop")
             }
+            Self::Bridge => network.use_bridges(),
+            Self::BridgeNetfilter => {
+                network.use_bridges();
+                let rules = format!(
+                    "ct state established,related accept; iifname lo accept; tcp dport != {PORT} drop"
+                );
+                for host in members {
+                    set_bridge_netfilter(host, true);
+                    self.filter(host, &rules);
+                }
+            }
+            Self::ForeignIngress => {
+                members.iter().for_each(|host| add_foreign_filter(host, "ingress", TC_ACCEPT));
+                return members.iter().map(|host| attach_accepting_program(host)).collect();
+            }
+            Self::ForeignEgress => {
+                members.iter().for_each(|host| add_foreign_filter(host, "egress", TC_ACCEPT))
+            }
             _ => {}
         }
+        Vec::new()
     }
 
     /// Sets up what changes once the members have seen the plain network.

@@ -4,11 +4,10 @@ use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use phalanx_integration::builder::{add_address, bridge, host, veth};
-use phalanx_integration::network::FAMILIES;
+use phalanx_integration::builder::{host, veth};
+use phalanx_integration::network::{FAMILIES, set_bridge_netfilter};
 use phalanx_integration::server::Server;
 use phalanx_integration::{ip, nft, until};
-use phalanx_lab::netns::Netns;
 
 use super::{EACH, Machines, assert_alive, findings, on_members, open_to, services, vip};
 use crate::nat::echo::{Connection, start_server};
@@ -29,32 +28,15 @@ const STATEFUL_FIREWALL: &str = "table inet host {
 /// Builds machines whose `eth0` is a bridge with the port `uplink`. `br_netfilter` is off.
 fn bridged(count: u32) -> Machines {
     let site = Machines::new(count);
-    for id in site.daemons.ids() {
-        let host = site.host(id);
-        for command in ["address flush dev eth0", "link set eth0 down", "link set eth0 name uplink"] {
-            ip(host, command);
-        }
-        bridge((host, "eth0"), Some(&format!("02:00:00:00:01:{id:02x}")));
-        ip(host, "link set uplink master eth0 up");
-        for family in FAMILIES {
-            add_address((host, "eth0"), family.member(id));
-            ip(host, &format!("route replace default via {}", family.router()));
-        }
-        set_bridge_netfilter(host, "0");
-    }
+    site.network.use_bridges();
     site
-}
-
-fn set_bridge_netfilter(host: &Netns, value: &str) {
-    let names = ["net/bridge/bridge-nf-call-iptables", "net/bridge/bridge-nf-call-ip6tables"];
-    host.sysctl(&names.map(|name| (name, value))).expect("br_netfilter");
 }
 
 /// Starts a service on the members, with these further lines, and returns its servers.
 fn floating_ip(site: &mut Machines, lines: &str) -> Vec<Server> {
     let any = SocketAddr::from(([0, 0, 0, 0], FLOATING.1));
     let servers = site.daemons.ids().map(|id| start_server(site.host(id), any)).collect();
-    site.daemons.ids().for_each(|id| set_bridge_netfilter(site.host(id), "1"));
+    site.daemons.ids().for_each(|id| set_bridge_netfilter(site.host(id), true));
     site.start(&on_members("l2", FLOATING.0[3], lines));
     servers
 }
@@ -74,7 +56,7 @@ fn floating_ip_serves_clients_with_bridge_netfilter() {
 #[test]
 fn checks_that_are_hidden_from_the_firewall_pass_with_bridge_netfilter() {
     let mut site = bridged(1);
-    set_bridge_netfilter(site.host(1), "1");
+    set_bridge_netfilter(site.host(1), true);
     let backend = site.network.add_host(21);
     backend
         .sysctl(&[("net/ipv4/conf/all/arp_ignore", "1"), ("net/ipv4/conf/all/arp_announce", "2")])
@@ -112,11 +94,11 @@ fn host_reaches_a_vip_with_source_nat_through_its_stateful_firewall() {
     };
     let connections = open_to(host, 12);
 
-    set_bridge_netfilter(host, "1");
+    set_bridge_netfilter(host, true);
     until_all_connect("all bridges call netfilter");
     assert_alive(&connections, 20_000, "all bridges call netfilter");
 
-    set_bridge_netfilter(host, "0");
+    set_bridge_netfilter(host, false);
     ip(host, "link set eth0 type bridge nf_call_iptables 1 nf_call_ip6tables 1");
     // The member reads the sysctls every second.
     std::thread::sleep(Duration::from_millis(1500));
@@ -168,7 +150,7 @@ fn doctor_finds_a_firewall_that_drops_the_replies_to_its_host() {
     let mut site = bridged(2);
     let _servers = site.serve();
     nft(site.host(1), STATEFUL_FIREWALL);
-    set_bridge_netfilter(site.host(1), "1");
+    set_bridge_netfilter(site.host(1), true);
     site.start(&services(&[12], ""));
     let count = |outcome| {
         let details = findings(&site.daemons, "firewall", outcome);

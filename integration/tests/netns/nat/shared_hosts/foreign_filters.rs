@@ -1,26 +1,20 @@
 //! Machines on which another program changes the tc hooks of `eth0`.
 
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{forwarder, stdout_of, text, until};
+use phalanx_integration::network::{TC_ACCEPT, TC_CONTINUE, add_foreign_filter};
+use phalanx_integration::{forwarder, ip, stdout_of, text, until};
 use phalanx_lab::netns::Netns;
 
 use super::{Machines, assert_alive, open_to, services};
 
-/// The verdicts `TC_ACT_OK` and `TC_ACT_UNSPEC`.
-const ACCEPT: u32 = 0;
-const CONTINUE: u32 = u32::MAX;
+/// A socket that keeps an outdated route stalls for longer than this. A failover takes about a second.
+const BEFORE_TCP_LOOKS_AGAIN: Duration = Duration::from_secs(15);
 
 fn tc(host: &Netns, arguments: &str) -> String {
     stdout_of(host, Command::new("tc").args(arguments.split(' ')))
-}
-
-/// Adds an egress filter that runs first, and returns `verdict` for every packet.
-fn add_egress_filter(host: &Netns, verdict: u32) {
-    tc(host, "qdisc replace dev eth0 clsact");
-    let words = "filter add dev eth0 egress prio 1 bpf da bytecode".split(' ');
-    stdout_of(host, Command::new("tc").args(words).arg(format!("1,6 0 0 {verdict}")));
 }
 
 fn until_reported(site: &Machines) {
@@ -38,17 +32,26 @@ fn own_server_replies_past_an_egress_filter_that_accepts_packets() {
     until("the member has entries", || site.reflected(1) > 0 || forwarder() == ForwarderKind::Xdp);
     let mut connections = open_to(&site.network.client, 11);
 
-    add_egress_filter(site.host(1), ACCEPT);
+    add_foreign_filter(site.host(1), "egress", TC_ACCEPT);
     until("the entries are gone", || site.reflected(1) == 0);
     assert_alive(&connections, 20_000, "the replies pass the peer");
     assert!(!site.daemons.problem_codes().contains("host_setup"));
 
     site.cut_power(2);
     until_reported(&site);
-    // An open IPv6 socket may keep its cached route until several retransmissions have failed.
-    connections.retain(|connection| connection.backend.is_ipv4());
     connections.extend(open_to(&site.network.client, 11));
     assert_alive(&connections, 20_000, "the replies pass the hairpin");
+
+    // The hairpin's device exists by now. Its creation has made the open IPv6 sockets forget their routes.
+    site.set_port(2, "up");
+    site.daemons.spawn(2);
+    site.daemons.until_settled();
+    until("the routes are gone", || !ip(site.host(1), "-6 route show table local").contains("fd00:1::e"));
+    assert_alive(&connections, 20_000, "the peer has returned");
+    site.cut_power(2);
+    let cut = Instant::now();
+    assert_alive(&connections, 20_000, "the replies pass the hairpin again");
+    assert!(cut.elapsed() < BEFORE_TCP_LOOKS_AGAIN, "the connections stalled for {:?}", cut.elapsed());
 
     tc(site.host(1), "filter del dev eth0 egress prio 1");
     site.until_reflected(&[1]);
@@ -59,7 +62,7 @@ fn own_server_replies_past_an_egress_filter_that_accepts_packets() {
 fn last_machine_with_a_strict_rp_filter_serves_behind_a_harmless_egress_filter() {
     let mut site = Machines::new(1);
     let _servers = site.serve();
-    add_egress_filter(site.host(1), CONTINUE);
+    add_foreign_filter(site.host(1), "egress", TC_CONTINUE);
     site.start(&services(&[11], ""));
     until_reported(&site);
     assert_alive(&open_to(&site.network.client, 11), 20_000, "the filter passes the replies on");

@@ -141,14 +141,18 @@ fn service(
     for real in &server.real_servers {
         let what = format!("backend {}", real.address);
         if real.method != service.method {
-            notes.lost(&real.location, what, "its forwarding method differs from that of the first backend");
+            notes.lost_server(
+                &real.location,
+                what,
+                "its forwarding method differs from that of the first backend",
+            );
             continue;
         }
         let backend = backend(real, &service, notes);
         if seen.insert((backend.address, backend.port)) {
             service.backends.push(backend);
         } else {
-            notes.lost(&real.location, what, "the service already has it");
+            notes.lost_server(&real.location, what, "the service already has it");
         }
     }
     if server.real_servers.iter().all(|real| real.is_sorry_server) {
@@ -372,7 +376,7 @@ fn claim_nat_backends(
                 "with NAT, an address and port can belong to only one service, here {owner}, so let the backend listen \
                  on a second port"
             );
-            notes.lost(&backend.location, format!("backend {} of service {name}", backend.address), why);
+            notes.lost_server(&backend.location, format!("backend {} of service {name}", backend.address), why);
         }
         *owner == name
     });

@@ -160,7 +160,7 @@ pub(crate) fn import(
     }
     let whole = validator.document(&body).map_err(|reason| file.refuse(reason))?;
     let toml = if options.services_only { body.trim_start().to_owned() } else { whole };
-    Ok(Imported { toml, services: keys.len(), left_out, secret_files: Vec::new(), advice: None })
+    Ok(Imported::new(toml, keys.len(), left_out, notes))
 }
 
 /// A port of a VIP that a virtual server has.

@@ -11,11 +11,10 @@ use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::path::Path;
 
-use ipnet::IpNet;
 use phalanx_config::Environment;
 
 use crate::files::{Files, MAX_BYTES};
-use crate::ipvs::{Director, Ports};
+use crate::ipvs::Ports;
 use crate::notes::{At, Location, Notes, Refusal};
 use crate::validate::Validator;
 use crate::{Imported, Options, SecretFile, limits, member, render};
@@ -110,20 +109,20 @@ pub(crate) fn import(
         return Err(nothing());
     }
     let whole = validator.document(&body).map_err(|reason| file.refuse(reason))?;
-    note_cluster(&converted, &director, options, file, notes);
+    vips::note_advertising(&converted.services, &director, options, notes);
+    notes.usual(file, "firewalls");
+    notes.usual(file, "weight");
     if member.is_alone && !options.services_only {
         notes.review(
             file,
             format!("the only seed is this host ({}): name all members with --seeds", member.seeds[0]),
         );
     }
-    Ok(Imported {
-        toml: if options.services_only { body.trim_start().to_owned() } else { whole },
-        services: converted.services.len(),
-        left_out: converted.left_out,
-        secret_files: secret_files(&converted.services, options, notes),
-        advice: advice(&converted),
-    })
+    let toml = if options.services_only { body.trim_start().to_owned() } else { whole };
+    let mut imported = Imported::new(toml, converted.services.len(), converted.left_out, notes);
+    imported.secret_files = secret_files(&converted.services, options, notes);
+    imported.advice.extend(advice(&converted));
+    Ok(imported)
 }
 
 /// Returns a service's text if the configuration reader accepts it, or else the reason. An invalid `--source` ends the import.
@@ -134,28 +133,6 @@ fn accepted(text: Option<String>, validator: &Validator<'_>) -> Result<Result<St
         Some(why) => Err(Refusal::of_options(format!("--source does not fit: {why}"))),
         None => Ok(Err(why)),
     }
-}
-
-/// Notes what changes for all services.
-fn note_cluster(
-    converted: &Converted,
-    director: &Director,
-    options: &Options,
-    file: &Location,
-    notes: &mut Notes,
-) {
-    vips::note_advertising(&converted.services, director, options, notes);
-    let sources: Vec<String> = options.sources.iter().map(IpNet::to_string).collect();
-    let what = format!(
-        "the servers must admit {} and the members' addresses; packets for a VIP bypass the members' firewalls, so copy \
-         their client rules to allowed_sources",
-        sources.join(", ")
-    );
-    notes.review_traffic(file, what);
-    notes.review(
-        file,
-        "the weights are HAProxy's, so give a backend that you add a weight: Phalanx's default is 100, not 1",
-    );
 }
 
 fn secret_files(services: &[Service], options: &Options, notes: &mut Notes) -> Vec<SecretFile> {

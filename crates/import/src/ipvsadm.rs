@@ -85,7 +85,7 @@ pub(crate) fn read(
                 notes.lost(&location, "the service", why);
                 unusable += 1;
             }
-            Err(why) => notes.lost(&location, "the real server", why),
+            Err(why) => notes.lost_server(&location, "the real server", why),
         }
     }
     notes.review(file, "IPVS rules have no health checks, so add [service.health] to each service");

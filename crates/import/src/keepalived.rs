@@ -165,7 +165,9 @@ impl Reader<'_> {
     }
 
     fn note_left_out(&mut self, statement: &Statement, why: &str) {
-        if statement.is_essential() {
+        if ["real_server", "sorry_server"].contains(&statement.keyword.as_str()) {
+            self.notes.lost_server(&statement.location, statement.label(), why);
+        } else if statement.is_essential() {
             self.notes.lost(&statement.location, statement.label(), why);
         } else {
             self.notes.left_out(&statement.location, statement.label(), why);

@@ -21,7 +21,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use ipnet::IpNet;
-use phalanx_config::{Environment, SecretBytes};
+use phalanx_config::{Environment, SecretBytes, counted};
 
 mod convert;
 mod files;
@@ -105,7 +105,7 @@ pub struct Input<'a> {
 /// The result of an import.
 #[derive(Debug)]
 pub struct Outcome {
-    /// What was changed or left out, with the most important notes first. After a refusal, they may explain its cause.
+    /// What was changed or left out, with the most important notes last. After a refusal, they may explain its cause.
     pub notes: Vec<Note>,
     /// The configuration, or the reason why there is none.
     pub result: Result<Imported, Refusal>,
@@ -118,12 +118,26 @@ pub struct Imported {
     pub toml: String,
     /// The number of services in it.
     pub services: usize,
-    /// The number of services in the input that are not in it.
-    pub left_out: usize,
+    /// What the operator must know before applying it, with the most dangerous last.
+    pub warnings: Vec<String>,
     /// The files that the configuration's `send_file` fields name. The caller must write them.
     pub secret_files: Vec<SecretFile>,
-    /// Lines for the summary, on how to keep serving what is left out.
-    pub advice: Option<String>,
+    /// Further text for the summary, such as how to keep serving what is left out.
+    pub advice: Vec<String>,
+}
+
+impl Imported {
+    /// `left_out` is the number of services in the input that are not in `toml`.
+    fn new(toml: String, services: usize, left_out: usize, notes: &Notes) -> Self {
+        let losses =
+            [(left_out, "service is", "services are"), (notes.lost_servers(), "server is", "servers are")];
+        let mut warnings = Vec::new();
+        for (count, one, several) in losses.into_iter().filter(|(count, ..)| *count > 0) {
+            let lost = counted(count, one, several);
+            warnings.push(format!("{lost} left out: see the notes before you switch the traffic"));
+        }
+        Self { toml, services, warnings, secret_files: Vec::new(), advice: Vec::new() }
+    }
 }
 
 /// A check's request that may have a password.
@@ -237,5 +251,5 @@ fn import_director(
         whole
     };
     let left_out = convert::expected(&director, options) - services.len();
-    Ok(Imported { toml, services: services.len(), left_out, secret_files: Vec::new(), advice: None })
+    Ok(Imported::new(toml, services.len(), left_out, notes))
 }

@@ -1,5 +1,6 @@
 //! Notes about what an import changed or left out, and the reasons for refusing one.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
@@ -9,6 +10,9 @@ use std::sync::Arc;
 use phalanx_config::printable;
 
 use crate::limits::MAX_NOTES;
+
+/// The manual's list of the differences from HAProxy that nearly every file has.
+const USUAL_DIFFERENCES: &str = "docs/reference/haproxy.md#usual-differences";
 
 /// A place in the input.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,6 +75,8 @@ pub enum Importance {
     Other,
     /// A summary of differences that do not affect the clients.
     Harmless,
+    /// The link to the differences that nearly every file has.
+    Usual,
 }
 
 /// One thing that an import changed or left out, or a summary of harmless ones.
@@ -85,9 +91,9 @@ pub struct Note {
 }
 
 impl Note {
-    /// Returns true for a summary of differences that do not affect the clients.
-    pub fn is_harmless(&self) -> bool {
-        self.importance == Importance::Harmless
+    /// Returns true for a note that sums up harmless or usual differences.
+    pub fn is_summary(&self) -> bool {
+        self.importance >= Importance::Harmless
     }
 }
 
@@ -95,7 +101,7 @@ impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some((first, others)) = self.locations.split_first() else { return Ok(()) };
         write!(f, "{first}: {}", printable(&self.message))?;
-        if !self.is_harmless() && !others.is_empty() {
+        if !self.is_summary() && !others.is_empty() {
             let lines: Vec<String> = others.iter().map(|other| other.line.to_string()).collect();
             write!(f, " (also line{} {})", if lines.len() == 1 { "" } else { "s" }, lines.join(", "))?;
         }
@@ -132,21 +138,37 @@ impl std::error::Error for Refusal {}
 /// A note's text, with the importance of its kind.
 type Message = (Importance, String);
 
+/// The text that ends a summary, with the importance of its kind.
+type Reason = (Importance, &'static str);
+
 /// Collects notes. Equal notes on several lines of a file become one, and so do harmless ones with the same reason.
 #[derive(Default)]
 pub(crate) struct Notes {
     /// The places of each message in each file.
     changes: BTreeMap<(Arc<str>, Message), BTreeSet<Location>>,
-    /// The subjects and places of each reason.
-    harmless: BTreeMap<&'static str, (BTreeSet<String>, BTreeSet<Location>)>,
-    /// The number of subjects in `harmless`.
+    /// The subjects and places of each summary, by its reason.
+    summaries: BTreeMap<Reason, (BTreeSet<String>, BTreeSet<Location>)>,
+    /// The number of subjects in `summaries`.
     subjects: usize,
+    /// The lines of the servers that a service lacks.
+    lost_servers: BTreeSet<Location>,
 }
 
 impl Notes {
     /// Notes a service, a backend or a check that is not in the output.
     pub(crate) fn lost(&mut self, location: &Location, what: impl fmt::Display, why: impl fmt::Display) {
         self.add(location, (Importance::Loss, format!("left out: {what}: {why}")));
+    }
+
+    /// Like [`Self::lost`], and counts the server for the import's summary.
+    pub(crate) fn lost_server(
+        &mut self,
+        location: &Location,
+        what: impl fmt::Display,
+        why: impl fmt::Display,
+    ) {
+        self.lost(location, what, why);
+        self.lost_servers.insert(location.clone());
     }
 
     /// Notes a floating address that the members do not advertise.
@@ -181,12 +203,12 @@ impl Notes {
 
     /// Notes a difference that does not affect the clients.
     pub(crate) fn harmless(&mut self, location: &Location, what: impl fmt::Display, why: &'static str) {
-        if self.count() > MAX_NOTES {
-            return;
-        }
-        let (subjects, locations) = self.harmless.entry(why).or_default();
-        self.subjects += usize::from(subjects.insert(what.to_string()));
-        locations.insert(location.clone());
+        self.summarize(location, what, (Importance::Harmless, why));
+    }
+
+    /// Notes a difference that nearly every file of HAProxy's has. The manual explains those, so one note links to it.
+    pub(crate) fn usual(&mut self, location: &Location, what: impl fmt::Display) {
+        self.summarize(location, what, (Importance::Usual, USUAL_DIFFERENCES));
     }
 
     /// Adds the notes of `other`.
@@ -194,8 +216,9 @@ impl Notes {
         for ((_, message), locations) in &other.changes {
             locations.iter().for_each(|location| self.add(location, message.clone()));
         }
-        for (why, (subjects, locations)) in &other.harmless {
-            let own = self.harmless.entry(why).or_default();
+        self.lost_servers.extend(other.lost_servers.iter().cloned());
+        for (reason, (subjects, locations)) in &other.summaries {
+            let own = self.summaries.entry(*reason).or_default();
             let before = own.0.len();
             own.0.extend(subjects.iter().cloned());
             own.1.extend(locations.iter().cloned());
@@ -208,6 +231,19 @@ impl Notes {
         self.changes.len() + self.subjects
     }
 
+    pub(crate) fn lost_servers(&self) -> usize {
+        self.lost_servers.len()
+    }
+
+    fn summarize(&mut self, location: &Location, what: impl fmt::Display, reason: Reason) {
+        if self.count() > MAX_NOTES {
+            return;
+        }
+        let (subjects, locations) = self.summaries.entry(reason).or_default();
+        self.subjects += usize::from(subjects.insert(what.to_string()));
+        locations.insert(location.clone());
+    }
+
     fn add(&mut self, location: &Location, message: Message) {
         if self.count() > MAX_NOTES {
             return;
@@ -215,20 +251,24 @@ impl Notes {
         self.changes.entry((Arc::clone(&location.file), message)).or_default().insert(location.clone());
     }
 
-    /// Returns the notes by importance, and within that by file and line.
+    /// Returns the notes by rising importance, and within that by file and line. A terminal shows the last ones.
     pub(crate) fn into_sorted(self) -> Vec<Note> {
         let changes = self.changes.into_iter().map(|((_, (importance, message)), locations)| Note {
             locations: Vec::from_iter(locations),
             message,
             importance,
         });
-        let summaries = self.harmless.into_iter().map(|(why, (subjects, locations))| Note {
-            locations: Vec::from_iter(locations),
-            message: format!("harmless: {}: {why}", Vec::from_iter(subjects).join(", ")),
-            importance: Importance::Harmless,
+        let summaries = self.summaries.into_iter().map(|((importance, why), (subjects, locations))| {
+            let subjects = Vec::from_iter(subjects).join(", ");
+            let message = if importance == Importance::Usual {
+                format!("usual differences: {subjects}: see {why}")
+            } else {
+                format!("harmless: {subjects}: {why}")
+            };
+            Note { locations: Vec::from_iter(locations), message, importance }
         });
         let mut notes: Vec<Note> = changes.chain(summaries).collect();
-        notes.sort_by_key(|note| (note.importance, note.locations.first().cloned()));
+        notes.sort_by_key(|note| (Reverse(note.importance), note.locations.first().cloned()));
         notes
     }
 }

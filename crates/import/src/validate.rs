@@ -124,7 +124,7 @@ impl<'a> Validator<'a> {
         let without_check = if check.is_some() { self.check(&trial) } else { Err(why.clone()) };
         if let Err(why) = without_check {
             for backend in trial.backends.drain(..) {
-                notes.lost(&backend.location, format!("backend {}", backend.address), &why);
+                notes.lost_server(&backend.location, format!("backend {}", backend.address), &why);
             }
         } else if let Some(check) = check {
             notes.lost(&check.location, "the health check", why);

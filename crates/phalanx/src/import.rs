@@ -114,12 +114,8 @@ fn import(args: ImportArgs) -> Result<String, String> {
     let imported = outcome.result.map_err(|refusal| refusal.to_string())?;
     imported.secret_files.iter().try_for_each(provide_request)?;
     let services = counted(imported.services, "service", "services");
-    let to_read = counted(outcome.notes.iter().filter(|note| !note.is_harmless()).count(), "note", "notes");
+    let to_read = counted(outcome.notes.iter().filter(|note| !note.is_summary()).count(), "note", "notes");
     print_error(&format!("imported {services}, with {to_read} on behaviour"));
-    if imported.left_out > 0 {
-        let services = counted(imported.left_out, "service is", "services are");
-        print_error(&format!("warning: {services} left out: see the notes before you switch the traffic"));
-    }
     imported.advice.iter().flat_map(|advice| advice.lines()).for_each(print_error);
     if !options.services_only {
         provide_key(&options.key_file);
@@ -127,6 +123,9 @@ fn import(args: ImportArgs) -> Result<String, String> {
         print_error(
             "the members will start without advertising: set advertise = true to switch the traffic to them",
         );
+    }
+    for warning in &imported.warnings {
+        print_error(&format!("warning: {warning}"));
     }
     Ok(imported.toml)
 }

@@ -50,10 +50,7 @@ pub(super) fn read(proxy: &Proxy<'_>, section: &Location, notes: &mut Notes) -> 
         choice = Choice::Client(Some(timeout));
     }
     match choice {
-        Choice::Hash => {
-            let why = "a hash of the connection chooses the backend, so the shares are even only for many connections";
-            notes.harmless(location, "round robin becomes hashing", why);
-        }
+        Choice::Hash => notes.usual(location, "balance roundrobin"),
         Choice::First => notes
             .changed(location, "all servers but the first become spares, which are used in HAProxy's order"),
         Choice::Client(_) => {
@@ -186,7 +183,7 @@ fn retries(
         return Ok(0);
     }
     if count > 0 && !proxy.redispatches {
-        notes.changed(location, "each retry goes to another backend, as with option redispatch");
+        notes.usual(location, "retries");
     }
     Ok(values::limited(count, 0..=10, "retries", location, notes))
 }

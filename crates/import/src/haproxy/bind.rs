@@ -1,7 +1,7 @@
 //! Reads `bind` lines (configuration.txt §5.1).
 
 use super::Obstacle;
-use super::keywords::{self, NO_LIMIT, PROXY_PROTOCOL, is_among};
+use super::keywords::{self, PROXY_PROTOCOL, is_among};
 use super::sections::Line;
 use super::values::{self, Host};
 use crate::ipvs::Ports;
@@ -38,7 +38,7 @@ pub(super) fn read_options(mut options: &[&str], line: &Line, notes: &mut Notes)
                 let what = "only clients on this interface were admitted, but members serve all of theirs: set allowed_sources";
                 notes.review_traffic(&line.location, what);
             }
-            "maxconn" => notes.left_out(&line.location, name, NO_LIMIT),
+            "maxconn" => notes.usual(&line.location, name),
             _ if is_among(name, MINOR_FLAGS) => continue,
             _ if is_among(name, MINOR_SETTINGS) => {}
             _ => return Err(line.obstacle(keywords::unknown(name))),

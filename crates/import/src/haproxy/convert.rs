@@ -9,7 +9,6 @@ use std::rc::Rc;
 use ipnet::IpNet;
 
 use super::address_set::AddressSet;
-use super::keywords::REPORTING;
 use super::listeners::{self, Listener, Listeners};
 use super::names::{ServiceNames, Suffix};
 use super::pool::{Pool, Pools};
@@ -78,9 +77,7 @@ pub(super) fn services(
     for (index, section, proxy) in proxies.iter().filter(|(_, section, _)| section.kind != Kind::Backend) {
         match listeners.remove(&index) {
             None => converter.notes.left_out(&section.location, section.label(), "it is disabled"),
-            Some(_) if is_statistics_page(proxy) => {
-                converter.notes.harmless(&section.location, section.label(), REPORTING)
-            }
+            Some(_) if is_statistics_page(proxy) => converter.notes.usual(&section.location, "stats"),
             Some(listeners) => converter.frontend(index, listeners)?,
         }
     }
@@ -196,17 +193,11 @@ impl Converter<'_> {
         let route = route::find(index, &rules, self.proxies, &mut notes)?;
         let pool = self.pools.get(route.backend, socket.ip(), &mut self.resolver)?;
         if listener.is_wildcard {
-            notes.rerouted(
-                location,
-                "the service is only on the VIP, and no longer on the machines' own addresses",
-            );
+            notes.usual(location, "bind *");
         }
         let log_format = proxy.log_format.filter(|_| !proxy.has_no_log);
         if let Some(line) = log_format {
-            notes.changed(
-                &line.location,
-                "members log connections to their standard output, in their own format",
-            );
+            notes.usual(&line.location, "log");
         }
         let clients = clients(&route.clients);
         let (Clients::Allowed(prefixes) | Clients::Denied(prefixes)) = &clients;

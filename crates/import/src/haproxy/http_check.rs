@@ -91,11 +91,7 @@ pub(super) fn read(lines: &[&Line], option: &Line, notes: &mut Notes) -> Result<
     if probe.statuses.is_empty() {
         return Err(option.obstacle("no status passes its check"));
     }
-    notes.harmless(
-        &option.location,
-        "option httpchk",
-        "the request is one of HTTP/1.1, and always has a Host header",
-    );
+    notes.usual(&option.location, "option httpchk");
     Ok(probe)
 }
 

@@ -4,19 +4,17 @@ use super::Obstacle;
 use super::sections::Line;
 use crate::notes::Notes;
 
-pub(super) const OF_THE_PROCESS: &str = "these sections configure HAProxy itself";
-pub(super) const NO_LIMIT: &str =
-    "Phalanx neither limits nor queues connections, so the servers get all of them";
 pub(super) const TUNING: &str =
     "the client and the server share one TCP connection, so a proxy's tuning does not apply";
 pub(super) const PROXY_PROTOCOL: &str = "it uses the PROXY protocol, which Phalanx lacks";
 pub(super) const PAYLOAD: &str = "it needs the payload, which Phalanx does not read";
-pub(super) const REPORTING: &str = "Phalanx has its own log, metrics and status page";
 pub(super) const HTTP_ONLY: &str = "HAProxy does not use these in mode tcp";
 
 /// What it means that a setting is not in the output.
 #[derive(Clone, Copy)]
 pub(super) enum Absence {
+    /// The manual lists it among the usual differences.
+    Usual,
     Harmless(&'static str),
     Noted(&'static str),
     /// The section cannot be imported.
@@ -30,7 +28,7 @@ const KEYWORDS: &[(&str, Absence)] = &[
          reqitarpit rspdeny rspideny monitor-uri",
         Absence::Noted("HAProxy ignores it in mode tcp too"),
     ),
-    ("maxconn rate-limit", Absence::Noted(NO_LIMIT)),
+    ("maxconn rate-limit", Absence::Usual),
     ("hash-*", Absence::Noted("Phalanx always uses its own consistent hash")),
     ("external-check", Absence::Harmless("only option external-check uses it")),
     ("email-alert", Absence::Noted("Phalanx sends no mail, so alert on its metrics")),
@@ -50,7 +48,7 @@ const KEYWORDS: &[(&str, Absence)] = &[
     (
         "log log-* error-log-format stats description id guid unique-id-* capture declare option-dontlog* option-log* \
          option-contstats option-socket-stats load-server-state-from-file server-state-file-name",
-        Absence::Harmless(REPORTING),
+        Absence::Usual,
     ),
     (
         "backlog bind-process clitcpka-* srvtcpka-* fullconn grace retry-on option-abortonclose \
@@ -96,6 +94,7 @@ impl Absence {
     /// Notes that the setting `name` is left out, unless the section must be.
     pub(super) fn report(self, name: &str, line: &Line, notes: &mut Notes) -> Result<(), Obstacle> {
         match self {
+            Self::Usual => notes.usual(&line.location, name),
             Self::Harmless(why) => notes.harmless(&line.location, name, why),
             Self::Noted(why) => notes.left_out(&line.location, name, why),
             Self::Fatal(why) => return Err(line.obstacle(why)),

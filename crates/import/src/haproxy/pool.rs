@@ -124,7 +124,11 @@ impl<'a> Pools<'a> {
                     let why = unusable
                         .err()
                         .unwrap_or_else(|| "an earlier server has its address and port".to_owned());
-                    notes.lost(&server.line.location, format!("server {}", names::valid(server.name)), &why);
+                    notes.lost_server(
+                        &server.line.location,
+                        format!("server {}", names::valid(server.name)),
+                        &why,
+                    );
                     first_loss.get_or_insert_with(|| {
                         server.line.obstacle(format!("none of its servers is left: {why}"))
                     });

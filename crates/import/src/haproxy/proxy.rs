@@ -150,21 +150,13 @@ impl<'a> Proxy<'a> {
         match name {
             "check" => {
                 self.check_timeout = time;
-                self.notes.harmless(
-                    &line.location,
-                    "timeout check",
-                    "a check's timeout includes the time to connect",
-                );
+                self.notes.usual(&line.location, "timeout check");
             }
             "connect" => {
                 self.connect_timeout = time;
-                let why = "the client's own timeout applies, and members try another server after about 2 s of silence";
-                self.notes.left_out(&line.location, "timeout connect", why);
+                self.notes.usual(&line.location, "timeout connect");
             }
-            "client" | "server" | "tunnel" => {
-                let why = "members close no idle connection, so its ends must";
-                self.notes.left_out(&line.location, "the idle timeout", why);
-            }
+            "client" | "server" | "tunnel" => self.notes.usual(&line.location, format!("timeout {name}")),
             _ => self.notes.harmless(&line.location, format!("timeout {}", keywords::named(name)), TUNING),
         }
     }

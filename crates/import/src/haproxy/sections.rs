@@ -240,7 +240,7 @@ impl Reader {
         match (keyword, self.place) {
             ("global", _) => {
                 self.place = Place::Global;
-                notes.harmless(location, keyword, super::keywords::OF_THE_PROCESS);
+                notes.usual(location, keyword);
             }
             ("log-forward", _) => {
                 self.place = Place::Ignored;
@@ -248,11 +248,9 @@ impl Reader {
             }
             _ if SUPPORTING.contains(&keyword) => {
                 self.place = Place::Ignored;
-                notes.harmless(location, keyword, super::keywords::OF_THE_PROCESS);
+                notes.usual(location, keyword);
             }
-            ("maxconn" | "maxconnrate" | "maxsessrate", Place::Global) => {
-                notes.left_out(location, keyword, super::keywords::NO_LIMIT);
-            }
+            ("maxconn" | "maxconnrate" | "maxsessrate", Place::Global) => notes.usual(location, keyword),
             (_, Place::Global | Place::Ignored) => {}
             (_, Place::Proxy) => return Ok(true),
             (_, Place::Nowhere) => {

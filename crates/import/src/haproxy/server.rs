@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::Obstacle;
-use super::keywords::{self, Absence, NO_LIMIT, PROXY_PROTOCOL, is_among};
+use super::keywords::{self, Absence, PROXY_PROTOCOL, is_among};
 use super::sections::Line;
 use crate::notes::Notes;
 
@@ -32,7 +32,7 @@ const ABSENT: &[(&str, Absence)] = &[
         Absence::Fatal("it reaches a server through SOCKS or another namespace"),
     ),
     ("usesrc", Absence::Fatal(TRANSPARENT)),
-    ("maxconn", Absence::Noted(NO_LIMIT)),
+    ("maxconn", Absence::Usual),
     ("source", Absence::Noted(OTHER_SOURCE)),
     ("resolvers", Absence::Noted("Phalanx does not follow changes in DNS")),
     ("observe", Absence::Noted("clients' errors do not fail a backend, unless you set eject_for")),

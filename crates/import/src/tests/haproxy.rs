@@ -54,6 +54,10 @@ fn converted(text: &str) -> Accepted {
     Accepted::on(run(text, &usual()), &FakeHost)
 }
 
+fn warnings(text: &str, options: &Options) -> Vec<String> {
+    run(text, options).result.unwrap().warnings
+}
+
 /// A section with these lines, which `;` separates. Those before a `|` are in `defaults`.
 fn listen(lines: &str) -> String {
     let (defaults, own) = lines.split_once(" | ").unwrap_or(("", lines));
@@ -117,7 +121,7 @@ fn frontends_find_their_backends() {
         .has("port = 30080\nweight = 3")
         .has("affinity = \"client\"")
         .lacks("idle_timeout");
-    assert_eq!(run(API_SERVERS, &usual()).result.unwrap().left_out, 0);
+    assert_eq!(warnings(API_SERVERS, &usual()), [""; 0]);
 }
 
 #[test]
@@ -153,7 +157,7 @@ fn each_section_that_is_left_out_has_its_reason() {
     }
     let with_wildcard = PARTLY_REFUSED.replace("10.0.1.100:25", "*:25");
     let imported = run(&with_wildcard, &Options { vips: Vec::new(), ..usual() }).result.unwrap();
-    let advice = imported.advice.unwrap();
+    let advice = imported.advice.concat();
     assert!(advice.contains("port 25, 10.0.1.100 port 443"), "{advice}");
     let service = &advice[advice.find("[[service]]").unwrap()..advice.rfind('\n').unwrap()];
     check_draft(Path::new("p.toml"), &format!("{}{service}", imported.toml), &FakeHost).unwrap();
@@ -438,6 +442,35 @@ fn dst_port_has_operators_and_open_ranges() {
 #[test]
 fn missing_option_is_reported_without_notes() {
     assert_eq!(run(PATRONI, &Options { sources: Vec::new(), ..usual() }).notes, []);
+}
+
+#[test]
+fn usual_differences_are_one_note_whose_link_explains_each() {
+    let manual = include_str!("../../../../docs/reference/haproxy.md");
+    let explained = manual.split("\n## ").find(|section| section.starts_with("Usual differences\n")).unwrap();
+    for text in [API_SERVERS, PATRONI] {
+        let notes = converted(text).notes;
+        let listed = notes[0].message.strip_prefix("usual differences: ").unwrap();
+        let subjects = listed.strip_suffix(": see docs/reference/haproxy.md#usual-differences").unwrap();
+        for subject in subjects.split(", ") {
+            assert!(explained.to_lowercase().contains(subject), "{subject}");
+        }
+    }
+    let particular: Vec<Note> =
+        converted(PATRONI).notes.into_iter().filter(|note| !note.is_summary()).collect();
+    assert!(matches!(&particular[..], [only] if only.message.contains("single_primary")), "{particular:#?}");
+}
+
+#[test]
+fn lost_server_is_the_last_note_and_a_warning() {
+    for lines in ["server t gone.invalid:81 check init-addr libc,none", "server t 10.0.1.21:81 check"] {
+        let text = listen(&format!("{lines};hash-type consistent"));
+        assert!(converted(&text).notes.pop().unwrap().message.starts_with("left out: server "), "{lines}");
+        assert_eq!(
+            warnings(&text, &usual()),
+            ["1 server is left out: see the notes before you switch the traffic"]
+        );
+    }
 }
 
 proptest! {

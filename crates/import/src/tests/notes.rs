@@ -4,9 +4,9 @@ use super::*;
 use crate::Importance;
 
 #[test]
-fn notes_on_behaviour_come_before_the_summaries() {
+fn notes_on_behaviour_come_after_the_summaries() {
     let notes = outcome(DIRECT_ROUTING.as_bytes(), &options()).notes;
-    assert!(notes.is_sorted_by_key(Note::is_harmless), "{notes:#?}");
+    assert!(notes.is_sorted_by_key(|note| !note.is_summary()), "{notes:#?}");
     let shown = |text: &str| notes.iter().map(ToString::to_string).find(|note| note.contains(text)).unwrap();
     assert!(
         shown("no VRRP;")
@@ -17,24 +17,24 @@ fn notes_on_behaviour_come_before_the_summaries() {
 }
 
 #[test]
-fn losses_come_first_and_then_changes_of_traffic() {
+fn losses_come_last_and_changes_of_traffic_before_them() {
     let text = "global_defs {\nlvs_timeouts tcpfin 720\n}\n\
                 virtual_server 192.0.2.1 53 {\nlb_kind DR\nreal_server 10.0.1.21 53 {\nPING_CHECK\n}\n}\n\
                 virtual_server 192.0.2.2 80 {\nlb_kind FNAT\n}";
     let notes = accepted(text).notes;
     let at = |words: &str| notes.iter().position(|note| note.message.contains(words)).unwrap();
-    let order = ["PING_CHECK", "full NAT", "there is no protocol", "tcpfin", "harmless"].map(at);
-    assert!(order.is_sorted() && order[..2] == [0, 1], "{notes:#?}");
+    let order = ["harmless", "tcpfin", "there is no protocol", "PING_CHECK", "full NAT"].map(at);
+    assert!(order.is_sorted() && order[3..] == [notes.len() - 2, notes.len() - 1], "{notes:#?}");
 }
 
 #[test]
-fn notes_that_need_an_action_come_before_those_that_describe() {
+fn notes_that_need_an_action_come_after_those_that_describe() {
     let text = "vrrp_script a {\nscript \"/usr/bin/killall -0 haproxy\"\n}\nvrrp_instance a {\ninterface eth0\n\
                 virtual_ipaddress {\n192.0.2.1\n}\ntrack_script {\na\n}\nnotify_master /bin/promote\n}";
     let notes = accepted(text).notes;
-    assert!(notes.is_sorted_by_key(|note| !note.message.starts_with("review: ")), "{notes:#?}");
+    assert!(notes.is_sorted_by_key(|note| note.message.starts_with("review: ")), "{notes:#?}");
     let at = |words: &str| notes.iter().position(|note| note.message.contains(words)).unwrap();
-    assert!(["sends a signal", "primary_only", "becomes a hook"].map(at).is_sorted(), "{notes:#?}");
+    assert!(["becomes a hook", "primary_only", "sends a signal"].map(at).is_sorted(), "{notes:#?}");
 }
 
 #[test]
@@ -59,6 +59,23 @@ fn every_lost_service_backend_and_check_is_a_loss() {
         assert_eq!(losses(&text), [line], "{text}");
     }
     assert_eq!(losses(&real_server("weight x\nnotify_up /bin/page")), [0; 0]);
+}
+
+#[test]
+fn lost_real_server_is_a_warning() {
+    let warnings = |text: &str| outcome(text.as_bytes(), &options()).result.unwrap().warnings;
+    for text in [
+        server("real_server 10.0.1.21 80\nreal_server www 80"),
+        server("real_server 10.0.1.21 80\nsorry_server 192.0.2.1 80"),
+        "-A -t 192.0.2.1:80\n-a -t 192.0.2.1:80 -r www".to_owned(),
+    ] {
+        assert_eq!(
+            warnings(&text),
+            ["1 server is left out: see the notes before you switch the traffic"],
+            "{text}"
+        );
+    }
+    assert!(warnings(&real_server("")).is_empty());
 }
 
 #[test]

@@ -78,6 +78,7 @@ pub(crate) fn import(
     }
     // The notes would bury an error in the options.
     vips::require_addresses(&converted.services, options).inspect_err(|_| *notes = Notes::default())?;
+    let replacements = vips::replace_only_address(&mut converted, &options.vips);
 
     let used: HashSet<IpAddr> = converted.services.iter().map(|service| service.socket.ip()).collect();
     director.floating.iter_mut().for_each(|floating| floating.is_vip = used.contains(&floating.address));
@@ -121,7 +122,8 @@ pub(crate) fn import(
     let toml = if options.services_only { body.trim_start().to_owned() } else { whole };
     let mut imported = Imported::new(toml, converted.services.len(), converted.left_out, notes);
     imported.secret_files = secret_files(&converted.services, options, notes);
-    imported.advice.extend(advice(&converted));
+    imported.advice.extend(advice(&converted).into_iter().chain(replacements));
+    imported.warnings.extend(vips::warn_of_remaining(&converted.services, &options.vips));
     Ok(imported)
 }
 

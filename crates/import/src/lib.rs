@@ -76,7 +76,8 @@ pub struct Options {
     pub on_members: bool,
     /// HAProxy only: the source prefix of each address family.
     pub sources: Vec<IpNet>,
-    /// HAProxy only: the VIPs that `bind *` stands for. If empty, they are those of `keepalived`.
+    /// HAProxy only: the VIPs that `bind *` stands for, or that replace the file's only address. If empty, `bind *` stands
+    /// for those of `keepalived`.
     pub vips: Vec<IpAddr>,
     /// HAProxy only: the `keepalived.conf` that has the VIPs, the interfaces and the seeds.
     pub keepalived: Option<PathBuf>,

@@ -29,7 +29,8 @@ pub struct ImportArgs {
     /// HAProxy only: the keepalived.conf that has the VIPs, the interfaces and the members' addresses.
     #[arg(long, value_name = "FILE")]
     keepalived: Option<PathBuf>,
-    /// HAProxy only: the VIPs that `bind *` stands for, separated by commas [default: those of --keepalived]
+    /// HAProxy only: the VIPs that `bind *` stands for, separated by commas. In a file without `bind *`, one VIP replaces the
+    /// file's only address [default: those of --keepalived]
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
     vip: Vec<IpAddr>,
     /// The members' addresses, separated by commas [default: VRRP's unicast peers, or else this host]

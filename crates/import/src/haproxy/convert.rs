@@ -31,6 +31,8 @@ pub(crate) struct Service {
     pub(crate) section: String,
     pub(crate) name: String,
     pub(crate) socket: SocketAddr,
+    /// True if the line is for all addresses, as `bind *` is.
+    pub(crate) is_wildcard: bool,
     pub(crate) clients: Clients,
     pub(crate) logs_connections: bool,
     pub(crate) pool: Rc<Pool>,
@@ -211,6 +213,7 @@ impl Converter<'_> {
             section: section.label(),
             name: self.names.add(&section.name, socket, suffix),
             socket,
+            is_wildcard: listener.is_wildcard,
             clients,
             logs_connections: log_format.is_some(),
             pool,

@@ -1,12 +1,12 @@
 //! The addresses that HAProxy's files lack: the VIPs, from `--vip` and from keepalived, and the source prefix.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use phalanx_config::Environment;
 
-use super::convert::Service;
+use super::convert::{Converted, Service};
 use crate::files::{self, Files};
 use crate::ipvs::Director;
 use crate::notes::{Location, Notes, Refusal};
@@ -47,6 +47,50 @@ pub(super) fn all(director: &Director, options: &Options) -> Vec<IpAddr> {
     } else {
         options.vips.clone()
     }
+}
+
+/// Moves the services of a file that binds only one address to the address of `--vip`, so that a trial leaves the live VIP
+/// alone. Each address family has its own. Returns a line of the summary for each replacement.
+///
+/// This follows the conversion, because rules on `dst` name the file's address.
+pub(super) fn replace_only_address(converted: &mut Converted, vips: &[IpAddr]) -> Vec<String> {
+    let mut summary = Vec::new();
+    if converted.services.iter().any(|service| service.is_wildcard) {
+        return summary;
+    }
+    for is_ipv4 in [true, false] {
+        let only = |addresses: BTreeSet<IpAddr>| {
+            let mut of_family = addresses.into_iter().filter(|address| address.is_ipv4() == is_ipv4);
+            of_family.next().filter(|_| of_family.next().is_none())
+        };
+        let bound = only(converted.services.iter().map(|service| service.socket.ip()).collect());
+        let named = only(vips.iter().copied().collect());
+        let Some((bound, named)) = bound.zip(named).filter(|(bound, named)| bound != named) else { continue };
+        for service in converted.services.iter_mut().filter(|service| service.socket.ip() == bound) {
+            service.socket.set_ip(named);
+        }
+        for (address, _) in converted.remaining.iter_mut().filter(|(address, _)| *address == bound) {
+            *address = named;
+        }
+        summary.push(format!("--vip {named} replaces the file's address {bound}"));
+    }
+    summary
+}
+
+/// Returns a warning if `--vip` is given, and services have other addresses. A trial would take those from HAProxy.
+pub(super) fn warn_of_remaining(services: &[Service], vips: &[IpAddr]) -> Option<String> {
+    let addresses = services.iter().map(|service| service.socket.ip());
+    let remaining: BTreeSet<IpAddr> = addresses.filter(|address| !vips.contains(address)).collect();
+    if vips.is_empty() || remaining.is_empty() {
+        return None;
+    }
+    let them = if remaining.len() == 1 { "that address" } else { "those addresses" };
+    let list: Vec<String> = remaining.iter().map(IpAddr::to_string).collect();
+    Some(format!(
+        "--vip does not replace {}, so applying these services takes {them} from HAProxy: for a trial, change the bind \
+         lines in a copy",
+        list.join(", ")
+    ))
 }
 
 /// Refuses the import if a service lacks its VIP, or if there is no source prefix.

@@ -473,6 +473,42 @@ fn lost_server_is_the_last_note_and_a_warning() {
     }
 }
 
+#[test]
+fn vip_replaces_the_only_address_and_any_other_is_a_warning() {
+    let section = |name: &str, address: &str| format!("listen {name}\nbind {address}\nserver s 10.0.1.21\n");
+    let live = section("a", "10.0.1.50:80");
+    for (others, addresses, remaining) in [
+        (section("b", "10.0.1.50:81"), &[100, 100][..], None),
+        ("listen page\nbind *:8404\nstats enable".to_owned(), &[100], None),
+        ("listen web\nbind *:443 ssl".to_owned(), &[100], None),
+        // The rule names the file's address.
+        ("tcp-request connection reject unless { dst 10.0.1.50 }".to_owned(), &[100], None),
+        (section("b", "*:81"), &[50, 100], Some("10.0.1.50")),
+        (section("b", "10.0.1.100:81"), &[50, 100], Some("10.0.1.50")),
+        (section("b", "10.0.1.51:81"), &[50, 51], Some("10.0.1.50, 10.0.1.51")),
+    ] {
+        let text = format!("{live}{others}");
+        let found: Vec<IpAddr> =
+            converted(&text).config.services.iter().map(|service| service.address).collect();
+        assert_eq!(
+            found,
+            Vec::from_iter(addresses.iter().map(|host| IpAddr::from([10, 0, 1, *host]))),
+            "{text}"
+        );
+        let warning = warnings(&text, &usual()).pop().unwrap_or_default();
+        let named =
+            warning.strip_prefix("--vip does not replace ").and_then(|rest| rest.split(", so").next());
+        assert_eq!(named, remaining, "{text}");
+    }
+    assert_eq!(
+        run(&live, &usual()).result.unwrap().advice,
+        ["--vip 10.0.1.100 replaces the file's address 10.0.1.50"]
+    );
+    let without_vip = Options { vips: Vec::new(), ..usual() };
+    Accepted::on(run(&live, &without_vip), &FakeHost).has("address = \"10.0.1.50\"");
+    assert!(warnings(&live, &without_vip).is_empty());
+}
+
 proptest! {
     #[test]
     fn first_matching_rule_decides_for_every_client(

@@ -1,16 +1,22 @@
 //! Reads `bind` lines (configuration.txt §5.1).
 
 use super::Obstacle;
-use super::keywords::{self, PROXY_PROTOCOL, is_among};
+use super::keywords::{self, PROXY_PROTOCOL, TUNING, is_among};
 use super::sections::Line;
 use super::values::{self, Host};
 use crate::ipvs::Ports;
 use crate::notes::Notes;
 
 /// The options that only tune the socket, without and with a value.
-const MINOR_FLAGS: &str = "defer-accept tfo transparent v4v6 v6only";
+const MINOR_FLAGS: &str = "defer-accept tfo transparent";
 const MINOR_SETTINGS: &str =
     "backlog gid group guid-prefix id mode mss name nice process shards tcp-ut thread uid user";
+
+/// The options of TLS, without and with a value.
+const TLS_FLAGS: &str = "allow-0rtt force-sslv3 force-tlsv1* generate-certificates no-alpn no-ca-names no-sslv3 \
+    no-tls-tickets no-tlsv1* prefer-client-ciphers strict-sni";
+const TLS_SETTINGS: &str = "alpn ca-file ca-ignore-err ca-sign-file ca-sign-pass ca-verify-file ciphers ciphersuites \
+    crl-file crt crt-ignore-err crt-list curves ecdhe npn ssl-max-ver ssl-min-ver tls-ticket-keys verify";
 
 /// One address of a `bind` line.
 pub(super) struct Bind<'a> {
@@ -39,11 +45,19 @@ pub(super) fn read_options(mut options: &[&str], line: &Line, notes: &mut Notes)
                 notes.review_traffic(&line.location, what);
             }
             "maxconn" => notes.usual(&line.location, name),
-            _ if is_among(name, MINOR_FLAGS) => continue,
-            _ if is_among(name, MINOR_SETTINGS) => {}
+            // `addresses` reads these.
+            "v4v6" | "v6only" => continue,
+            _ if is_among(name, MINOR_FLAGS) || is_among(name, MINOR_SETTINGS) => {
+                notes.harmless(&line.location, name, TUNING)
+            }
+            _ if is_among(name, TLS_FLAGS) || is_among(name, TLS_SETTINGS) => {
+                notes.harmless(&line.location, name, "HAProxy ignores these on a bind line without ssl");
+            }
             _ => return Err(line.obstacle(keywords::unknown(name))),
         }
-        options.split_off_first();
+        if !is_among(name, MINOR_FLAGS) && !is_among(name, TLS_FLAGS) {
+            options.split_off_first();
+        }
     }
     Ok(())
 }

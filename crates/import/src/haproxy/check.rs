@@ -16,6 +16,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const RISE: u32 = 2;
 const FALL: u32 = 3;
 
+const NOT_IN_FORCE: &str = "the check's connect rule overrides it, or the check has no TLS, in HAProxy too";
+
 /// The port of Patroni's REST API, on which `/` passes only on the primary.
 const PATRONI_PORT: u16 = 8008;
 
@@ -57,6 +59,19 @@ pub(super) fn of_server(
     }
     if tls {
         note_tls(server, probe, sni.as_deref(), notes)?;
+    }
+    let overridden = [
+        ("port", connect.port.is_some()),
+        ("check-ssl", !tls),
+        ("check-sni", !tls || connect.ignores_server || connect.sni.is_some()),
+    ];
+    for (name, is_overridden) in overridden {
+        if is_overridden && let Some(set) = options.get(name) {
+            notes.harmless(&set.line.location, name, NOT_IN_FORCE);
+        }
+    }
+    if !tls && connect.sni.is_some() {
+        notes.harmless(location, "sni", NOT_IN_FORCE);
     }
     let interval = time("inter")?.unwrap_or(INTERVAL);
     let (timeout, connect_timeout) = time_limits(proxy, probe, interval);

@@ -1,6 +1,7 @@
 //! Tracks which lines define a proxy's health check, as src/tcpcheck.c of HAProxy 2.6 does.
 //!
-//! The last check option wins. Rules are inherited only as a whole, and only together with their option.
+//! The last check option wins. Rules are inherited only as a whole, and only together with their option. Flags are no
+//! rules: each is inherited by itself, and replaces nothing.
 
 use super::sections::Line;
 use crate::notes::Notes;
@@ -13,11 +14,13 @@ pub(super) struct CheckLines<'a> {
     own: Vec<&'a Line>,
     /// Likewise, the lines that were in force at the end of the `defaults`.
     inherited: Vec<&'a Line>,
+    /// The lines `http-check disable-on-404` and `http-check send-state`, of this section or inherited.
+    flags: Vec<&'a Line>,
 }
 
 impl<'a> CheckLines<'a> {
     pub(super) fn begin_section(&mut self) {
-        self.inherited = self.in_force();
+        self.inherited = self.rules();
         self.own.clear();
     }
 
@@ -31,11 +34,22 @@ impl<'a> CheckLines<'a> {
     }
 
     pub(super) fn add_rule(&mut self, line: &'a Line) {
-        self.own.push(line);
+        match line.words()[..] {
+            ["http-check", "disable-on-404" | "send-state"] => self.flags.push(line),
+            _ => self.own.push(line),
+        }
     }
 
-    /// Returns the option and the rules that HAProxy runs, in their order.
+    /// Returns the option and the rules that HAProxy runs, in their order, and then the flags that apply.
     pub(super) fn in_force(&self) -> Vec<&'a Line> {
+        let mut lines = self.rules();
+        if self.option.is_some_and(|option| option.words()[1] == "httpchk") {
+            lines.extend(&self.flags);
+        }
+        lines
+    }
+
+    fn rules(&self) -> Vec<&'a Line> {
         let Some(option) = self.option else { return Vec::new() };
         let keyword = match option.words()[1] {
             "httpchk" => "http-check",
@@ -67,7 +81,7 @@ impl<'a> CheckLines<'a> {
     /// Notes the section's rules that HAProxy ignores.
     pub(super) fn note_unused(&self, notes: &mut Notes) {
         let used = self.option.map(|option| option.words()[1]);
-        for line in &self.own {
+        for line in self.own.iter().chain(&self.flags) {
             if !matches!(
                 (line.keyword(), used),
                 ("option", _) | ("http-check", Some("httpchk")) | ("tcp-check", Some("tcp-check"))

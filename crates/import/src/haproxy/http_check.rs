@@ -51,7 +51,14 @@ pub(super) fn read(lines: &[&Line], option: &Line, notes: &mut Notes) -> Result<
             ["httpchk", method, path, ref version @ ..] => {
                 probe.method = read_method(method, line, notes)?;
                 probe.path = read_path(path, line)?;
-                read_version(&version.join(" "), &mut probe, line, notes)?;
+                match *version {
+                    // HAProxy 3.1 and later take the Host header as a fourth argument.
+                    [version, host] if !version.contains('\n') => {
+                        read_version(version, &mut probe, line, notes)?;
+                        read_header("host", host, &mut probe, line, notes)?;
+                    }
+                    _ => read_version(&version.join(" "), &mut probe, line, notes)?,
+                }
             }
             ["send", ..] if has_send => {
                 return Err(line.obstacle("its check sends several requests, which needs a script check"));
@@ -72,8 +79,8 @@ pub(super) fn read(lines: &[&Line], option: &Line, notes: &mut Notes) -> Result<
             }
             ["disable-on-404"] => {
                 disables_on_404 = true;
-                notes
-                    .changed(&line.location, "status 404 makes a backend unhealthy, where HAProxy drains it");
+                let what = "status 404 makes a backend unhealthy, so on_failure applies to it, where HAProxy only drains it";
+                notes.changed(&line.location, what);
             }
             _ => return Err(line.obstacle("its check has a rule that needs a script check")),
         }
@@ -117,7 +124,12 @@ fn read_path(text: &str, line: &Line) -> Result<String, Obstacle> {
 
 /// Reads the headers that older files hide behind the version, as in `HTTP/1.1\r\nHost:\ www`.
 fn read_version(text: &str, probe: &mut HttpProbe, line: &Line, notes: &mut Notes) -> Result<(), Obstacle> {
-    for header in text.lines().skip(1).filter(|header| !header.trim().is_empty()) {
+    let mut lines = text.lines();
+    if lines.next().is_some_and(|version| !matches!(version.trim(), "HTTP/1.0" | "HTTP/1.1")) {
+        let what = "the check's version is more than HTTP/1.0 or HTTP/1.1, and is left out: set host if it names one";
+        notes.review_traffic(&line.location, what);
+    }
+    for header in lines.filter(|header| !header.trim().is_empty()) {
         let (name, value) = header.split_once(':').unwrap_or(("", header));
         read_header(name, value.trim(), probe, line, notes)?;
     }
@@ -145,7 +157,11 @@ fn read_send(
                 read_header(name, value, probe, line, notes)?;
                 rest
             }
-            ["ver" | "comment", _, ref rest @ ..] => rest,
+            ["ver", version, ref rest @ ..] => {
+                read_version(version, probe, line, notes)?;
+                rest
+            }
+            ["comment", _, ref rest @ ..] => rest,
             _ => {
                 return Err(
                     line.obstacle("its check sends a body or a computed path, which needs a script check")

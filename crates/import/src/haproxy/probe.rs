@@ -73,13 +73,9 @@ pub(super) fn read(
 ) -> Result<(Probe, Connect), Obstacle> {
     check.note_unused(notes);
     let Some(option) = check.option else { return Ok((Probe::Tcp, Connect::default())) };
-    let (connect, rules) = split_connect(check.in_force(), notes)?;
-    for line in rules.iter().filter(|line| line.words().contains(&"min-recv")) {
-        notes.changed(
-            &line.location,
-            "min-recv is left out, so a matching reply passes whatever its length is",
-        );
-    }
+    let lines = check.in_force();
+    lines.iter().for_each(|line| note_minor_words(line, notes));
+    let (connect, rules) = split_connect(lines, notes)?;
     let mut changed = |what: &str| notes.changed(&option.location, what);
     let text = |text: &str| Reply::Contains(text.to_owned());
     let probe = match option.words()[1..] {
@@ -145,6 +141,38 @@ pub(super) fn read(
 }
 
 pub(super) const HAS_PASSWORD: &str = "its check seems to have a password, which the admin API would show: use a script check, or replace a variable that is no password with its value";
+
+/// Notes the words of a check's line that the conversion skips.
+fn note_minor_words(line: &Line, notes: &mut Notes) {
+    let location = &line.location;
+    let words = line.words();
+    let skipped = match words[..] {
+        ["option", "httpchk" | "smtpchk", ..] => return,
+        ["option", "mysql-check" | "pgsql-check", "user", _, ref rest @ ..]
+        | ["option", _, ref rest @ ..] => rest,
+        _ => &[],
+    };
+    match skipped {
+        [] => {}
+        [protocol @ ("post-41" | "post-80")] => {
+            notes.harmless(location, protocol, "the check uses MySQL's current protocol")
+        }
+        _ => notes.left_out(location, "the last words of the check option", "the check has no such setting"),
+    }
+    for &word in &words[1..] {
+        match word {
+            "min-recv" => notes
+                .changed(location, "min-recv is left out, so a matching reply passes whatever its length is"),
+            "alpn" => notes.left_out(location, word, "a check negotiates no application protocol"),
+            "linger" => notes.left_out(location, word, "a check ends its connection with a RST"),
+            "comment" | "on-success" | "on-error" | "ok-status" | "error-status" | "tout-status"
+            | "status-code" => {
+                notes.harmless(location, word, "members describe a check's result in their own words");
+            }
+            _ => {}
+        }
+    }
+}
 
 /// Returns the `connect` rule, and the other lines that matter.
 fn split_connect<'a>(lines: Vec<&'a Line>, notes: &mut Notes) -> Result<(Connect, Vec<&'a Line>), Obstacle> {

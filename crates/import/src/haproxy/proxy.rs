@@ -97,10 +97,12 @@ impl<'a> Proxy<'a> {
                     line,
                 );
             }
-            ["default-server", ref options @ ..] => self.default_server.read(options, line)?,
+            ["default-server", ref options @ ..] => {
+                self.default_server.read(options, line, &mut self.notes)?
+            }
             ["server", name, address, ref own @ ..] => {
                 let mut options = self.default_server.clone();
-                options.read(own, line)?;
+                options.read(own, line, &mut self.notes)?;
                 self.servers.push(Server { name, address, line, options });
             }
             ["source", ..] if words.contains(&"usesrc") => return Err(line.obstacle(server::TRANSPARENT)),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::Obstacle;
-use super::keywords::{self, Absence, PROXY_PROTOCOL, is_among};
+use super::keywords::{self, Absence, HTTP_ONLY, PROXY_PROTOCOL, TUNING, is_among};
 use super::sections::Line;
 use crate::notes::Notes;
 
@@ -13,8 +13,8 @@ const FLAGS: &str = "agent-check backup check check-send-proxy check-ssl check-v
 const SETTINGS: &str = "addr check-proto check-sni crt downinter fall fastinter id init-addr inter maxconn namespace observe \
     on-marked-down on-marked-up port resolvers rise slowstart socks4 source track usesrc verify weight";
 
-/// The options that matter only together with one of the above, or only to a proxy.
-const MINOR_FLAGS: &str = "allow-0rtt force-sslv3 force-tlsv1* no-* ssl-reuse stick tfo tls-tickets";
+/// The options that the import does not read, without and with a value. [`ABSENT`] has the reason for each.
+const MINOR_FLAGS: &str = "allow-0rtt force-sslv3 force-tlsv1* no-* ssl-reuse tfo tls-tickets";
 const MINOR_SETTINGS: &str = "agent-addr agent-inter agent-port agent-send alpn ca-file check-alpn ciphers ciphersuites \
     cookie crl-file error-limit guid init-state interface log-proto max-reuse maxqueue minconn npn on-error pool-* proto \
     proxy-v2-options redir resolve-* sni ssl-max-ver ssl-min-ver tcp-ut verifyhost ws";
@@ -32,16 +32,35 @@ const ABSENT: &[(&str, Absence)] = &[
         Absence::Fatal("it reaches a server through SOCKS or another namespace"),
     ),
     ("usesrc", Absence::Fatal(TRANSPARENT)),
-    ("maxconn", Absence::Usual),
-    ("source", Absence::Noted(OTHER_SOURCE)),
-    ("resolvers", Absence::Noted("Phalanx does not follow changes in DNS")),
-    ("observe", Absence::Noted("clients' errors do not fail a backend, unless you set eject_for")),
+    ("maxconn maxqueue minconn guid id log-proto", Absence::Usual),
+    ("source interface", Absence::Noted(OTHER_SOURCE)),
+    ("resolvers resolve-*", Absence::Noted("Phalanx does not follow changes in DNS")),
+    (
+        "observe error-limit on-error",
+        Absence::Noted("clients' errors do not fail a backend, unless you set eject_for"),
+    ),
     (
         "on-marked-up",
         Absence::Noted("when a server recovers, open connections stay on the spare until you drain it"),
     ),
     ("non-stick", Absence::Noted("affinity applies to all backends")),
     ("downinter", Absence::Noted("an unhealthy backend is checked at the usual interval")),
+    ("init-state", Absence::Noted("a backend's first checks decide its state")),
+    (
+        "init-addr",
+        Absence::Harmless("the import resolves each name once, and otherwise takes the address in this list"),
+    ),
+    (
+        "agent-* proxy-v2-options",
+        Absence::Harmless("HAProxy ignores these without agent-check or send-proxy"),
+    ),
+    ("cookie max-reuse pool-* proto redir ws", Absence::Harmless(HTTP_ONLY)),
+    ("tcp-ut tfo no-tfo", Absence::Harmless(TUNING)),
+    (
+        "allow-0rtt alpn ca-file check-alpn ciphers ciphersuites crl-file crt force-* no-* npn sni ssl-* tls-tickets verify \
+         verifyhost",
+        Absence::Harmless("only a check can use TLS, with its own settings, and it verifies no certificate"),
+    ),
 ];
 
 pub(super) const TRANSPARENT: &str =
@@ -76,24 +95,34 @@ impl<'a> Options<'a> {
         self.0.contains_key(name)
     }
 
-    /// Adds the options in `words`, which override earlier ones.
-    pub(super) fn read(&mut self, mut words: &[&'a str], line: &'a Line) -> Result<(), Obstacle> {
+    /// Adds the options in `words`, which override earlier ones. It reports the minor options at once.
+    pub(super) fn read(
+        &mut self,
+        mut words: &[&'a str],
+        line: &'a Line,
+        notes: &mut Notes,
+    ) -> Result<(), Obstacle> {
         while let Some(&name) = words.split_off_first() {
-            if name == "enabled" {
-                self.0.remove("disabled");
-            } else if let Some(flag) = name.strip_prefix("no-").filter(|flag| is_among(flag, FLAGS)) {
+            let negated = match name {
+                "enabled" => Some("disabled"),
+                "stick" => Some("non-stick"),
+                _ => name.strip_prefix("no-").filter(|flag| is_among(flag, FLAGS)),
+            };
+            if let Some(flag) = negated {
                 self.0.remove(flag);
-            } else if is_among(name, FLAGS) {
-                self.0.insert(name, Setting { value: "", line });
-            } else if is_among(name, SETTINGS) || is_among(name, MINOR_SETTINGS) {
-                let value = words
-                    .split_off_first()
-                    .ok_or_else(|| line.obstacle("the last option lacks its value"))?;
-                if is_among(name, SETTINGS) {
-                    self.0.insert(name, Setting { value, line });
-                }
-            } else if !is_among(name, MINOR_FLAGS) {
+                continue;
+            }
+            let value = if is_among(name, SETTINGS) || is_among(name, MINOR_SETTINGS) {
+                *words.split_off_first().ok_or_else(|| line.obstacle("the last option lacks its value"))?
+            } else if is_among(name, FLAGS) || is_among(name, MINOR_FLAGS) {
+                ""
+            } else {
                 return Err(line.obstacle(keywords::unknown(name)));
+            };
+            if is_among(name, FLAGS) || is_among(name, SETTINGS) {
+                self.0.insert(name, Setting { value, line });
+            } else {
+                report(name, line, notes)?;
             }
         }
         Ok(())
@@ -102,9 +131,27 @@ impl<'a> Options<'a> {
     /// Reports the options that have no counterpart.
     pub(super) fn note_absent(&self, notes: &mut Notes, obstacles: &mut Vec<Obstacle>) {
         for (name, Setting { line, .. }) in &self.0 {
-            if let Some((_, absence)) = ABSENT.iter().find(|(list, _)| is_among(name, list)) {
-                obstacles.extend(absence.report(name, line, notes).err());
-            }
+            obstacles.extend(report(name, line, notes).err());
+        }
+    }
+}
+
+/// Reports an option if it has no counterpart.
+fn report(name: &str, line: &Line, notes: &mut Notes) -> Result<(), Obstacle> {
+    match ABSENT.iter().find(|(list, _)| is_among(name, list)) {
+        Some((_, absence)) => absence.report(name, line, notes),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_minor_option_has_a_note() {
+        for name in MINOR_FLAGS.split(' ').chain(MINOR_SETTINGS.split(' ')) {
+            assert!(ABSENT.iter().any(|(list, _)| is_among(name, list)), "{name}");
         }
     }
 }

@@ -509,6 +509,57 @@ fn vip_replaces_the_only_address_and_any_other_is_a_warning() {
     assert!(warnings(&live, &without_vip).is_empty());
 }
 
+#[test]
+fn host_header_is_read_in_each_of_its_places() {
+    for lines in [
+        "option httpchk GET /ready HTTP/1.1 db.example",
+        r"option httpchk GET /ready HTTP/1.1\r\nHost: db.example",
+        r"option httpchk;http-check send meth GET uri /ready ver HTTP/1.1\r\nHost:\ db.example",
+    ] {
+        converted(&listen(lines)).has("path = \"/ready\"\nhost = \"db.example\"").is_silent_on("version");
+    }
+    assert_refused(&listen(r"option httpchk;http-check send ver HTTP/1.1\r\nX-Token:\ hunter2"), "password");
+}
+
+#[test]
+fn flag_of_a_check_is_inherited_and_replaces_no_rule() {
+    let rules = "option httpchk;http-check send meth GET uri /primary;http-check expect status 200,404";
+    for (lines, statuses) in [
+        (format!("{rules} | http-check disable-on-404"), "200"),
+        (format!("{rules} | http-check send-state"), "[200, 404]"),
+        (format!("http-check disable-on-404 | {rules}"), "200"),
+    ] {
+        converted(&listen(&lines)).has(&format!("path = \"/primary\"\nexpect_status = {statuses}"));
+    }
+}
+
+#[test]
+fn no_word_of_a_check_a_bind_or_a_server_is_dropped_without_a_note() {
+    for (line, word) in [
+        ("bind :81 alpn h2,http/1.1", "alpn"),
+        ("bind :81 strict-sni backlog 9", "backlog"),
+        ("bind :81 defer-accept", "defer-accept"),
+        ("default-server maxqueue 9", "maxqueue"),
+        ("default-server ca-file /ca.pem", "ca-file"),
+        ("default-server no-tlsv11", "no-tlsv11"),
+        ("default-server check-sni db", "check-sni"),
+        (
+            "default-server port 9;option tcp-check;tcp-check connect port 10",
+            "port: the check's connect rule",
+        ),
+        ("option mysql-check user u post-41", "post-41"),
+        ("option mysql-check user u pre-41", "the last words"),
+        ("option redis-check now", "the last words"),
+        ("option httpchk GET / HTTP/1.1 Host: db", "version"),
+        ("http-check connect ssl alpn h2;option httpchk", "alpn"),
+        ("http-check expect on-error down status 200;option httpchk", "on-error"),
+        ("tcp-check connect linger;option tcp-check", "linger"),
+        ("http-check disable-on-404", "not in force"),
+    ] {
+        converted(&listen(line)).notes(5, word);
+    }
+}
+
 proptest! {
     #[test]
     fn first_matching_rule_decides_for_every_client(

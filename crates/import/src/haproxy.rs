@@ -67,7 +67,7 @@ pub(crate) fn import(
     }
     let file = &texts[0].0;
     let sections = sections::read(texts, &options.variables, notes)?;
-    let proxies = proxies::Proxies::read(&sections)?;
+    let proxies = proxies::Proxies::read(&sections, options.http_as_tcp)?;
     let mut director = vips::director(options, files, host, notes)?;
     let directory = options.key_file.parent().unwrap_or(Path::new(""));
     let mut converted = convert::services(&proxies, &vips::all(&director, options), directory, files, notes)?;

@@ -81,6 +81,8 @@ pub struct Options {
     pub vips: Vec<IpAddr>,
     /// HAProxy only: the `keepalived.conf` that has the VIPs, the interfaces and the seeds.
     pub keepalived: Option<PathBuf>,
+    /// HAProxy only: converts the sections in mode http that have no rule on HTTP messages.
+    pub http_as_tcp: bool,
     /// HAProxy only: the environment variables.
     pub variables: BTreeMap<String, String>,
 }

@@ -33,6 +33,10 @@ pub struct ImportArgs {
     /// file's only address [default: those of --keepalived]
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
     vip: Vec<IpAddr>,
+    /// HAProxy only: convert sections in mode http that have no HTTP rule. Members then balance connections instead of requests,
+    /// and add no header such as X-Forwarded-For.
+    #[arg(long)]
+    http_as_tcp: bool,
     /// The members' addresses, separated by commas [default: VRRP's unicast peers, or else this host]
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
     seeds: Vec<String>,
@@ -103,6 +107,7 @@ fn import(args: ImportArgs) -> Result<String, String> {
         sources: args.source,
         vips: args.vip.iter().map(IpAddr::to_canonical).collect(),
         keepalived: args.keepalived,
+        http_as_tcp: args.http_as_tcp,
         variables: std::env::vars_os()
             .map(|(name, value)| (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned()))
             .collect(),

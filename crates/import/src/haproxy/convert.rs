@@ -79,14 +79,16 @@ pub(super) fn services(
     for (index, section, proxy) in proxies.iter().filter(|(_, section, _)| section.kind != Kind::Backend) {
         match listeners.remove(&index) {
             None => converter.notes.left_out(&section.location, section.label(), "it is disabled"),
-            Some(_) if is_statistics_page(proxy) => converter.notes.usual(&section.location, "stats"),
+            Some(_) if serves_only_statistics(proxy, proxies) => {
+                converter.notes.usual(&section.location, "stats")
+            }
             Some(listeners) => converter.frontend(index, listeners)?,
         }
     }
     for (index, section, proxy) in proxies.iter() {
         if converter.used.contains(&index) {
             converter.notes.extend(&proxy.notes);
-        } else if section.kind == Kind::Backend {
+        } else if section.kind == Kind::Backend && !is_statistics_page(proxy) {
             converter.notes.left_out(&section.location, section.label(), "no imported frontend uses it");
         }
     }
@@ -97,11 +99,20 @@ pub(super) fn services(
     Ok(converter.out)
 }
 
+/// Returns true if a frontend has no servers, and it or each of its backends is a statistics page.
+fn serves_only_statistics(frontend: &Proxy<'_>, proxies: &Proxies<'_>) -> bool {
+    let mut backends = frontend.switches.iter().chain(&frontend.default_backend).peekable();
+    if backends.peek().is_none() {
+        return is_statistics_page(frontend);
+    }
+    frontend.servers.is_empty()
+        && backends.all(|name| {
+            proxies.backend(name.value).is_some_and(|index| is_statistics_page(proxies.get(index).1))
+        })
+}
+
 fn is_statistics_page(proxy: &Proxy<'_>) -> bool {
-    proxy.has_statistics
-        && proxy.servers.is_empty()
-        && proxy.switches.is_empty()
-        && proxy.default_backend.is_none()
+    proxy.has_statistics && proxy.servers.is_empty()
 }
 
 struct Converter<'a> {

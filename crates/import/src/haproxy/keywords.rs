@@ -8,6 +8,7 @@ pub(super) const TUNING: &str =
     "the client and the server share one TCP connection, so a proxy's tuning does not apply";
 pub(super) const PROXY_PROTOCOL: &str = "it uses the PROXY protocol, which Phalanx lacks";
 pub(super) const PAYLOAD: &str = "it needs the payload, which Phalanx does not read";
+pub(super) const HTTP_RULE: &str = "it has a rule on HTTP messages, which Phalanx does not read";
 pub(super) const HTTP_ONLY: &str = "HAProxy does not use these in mode tcp";
 
 /// What it means that a setting is not in the output.
@@ -17,6 +18,8 @@ pub(super) enum Absence {
     Usual,
     Harmless(&'static str),
     Noted(&'static str),
+    /// The operator must verify that the servers can do without it.
+    Dangerous(&'static str),
     /// The section cannot be imported.
     Fatal(&'static str),
 }
@@ -64,9 +67,32 @@ const KEYWORDS: &[(&str, Absence)] = &[
     ),
 ];
 
+/// The keywords whose absence means something else in mode http. They take precedence over [`KEYWORDS`] there.
+const HTTP_KEYWORDS: &[(&str, Absence)] = &[
+    (
+        "http-request http-response http-after-response redirect block req* rsp* monitor-uri cookie appsession \
+         http-send-name-header use-fcgi-app",
+        Absence::Fatal(HTTP_RULE),
+    ),
+    (
+        "option-forward* option-originalto",
+        Absence::Dangerous(
+            "members add no header, so the servers see only the source prefix, and must not trust such a header from a client",
+        ),
+    ),
+    ("stats", Absence::Noted("requests for the statistics page go to the servers")),
+    (
+        "compression errorfile* errorloc* http-error http-reuse max-keep-alive-queue monitor retry-on option-accept-* \
+         option-checkcache option-disable-h2-upgrade option-forceclose option-h1-* option-http* \
+         option-idle-close-on-response option-prefer-last-server",
+        Absence::Noted("members pass requests and responses on unchanged"),
+    ),
+];
+
 /// Returns `None` for an unknown keyword.
-pub(super) fn absence(keyword: &str) -> Option<Absence> {
-    KEYWORDS.iter().find(|(list, _)| is_among(keyword, list)).map(|(_, absence)| *absence)
+pub(super) fn absence(keyword: &str, is_http: bool) -> Option<Absence> {
+    let of_mode = if is_http { HTTP_KEYWORDS } else { &[] };
+    of_mode.iter().chain(KEYWORDS).find(|(list, _)| is_among(keyword, list)).map(|(_, absence)| *absence)
 }
 
 /// Returns true if a list of keywords has this one. A final `*` stands for any ending.
@@ -97,6 +123,9 @@ impl Absence {
             Self::Usual => notes.usual(&line.location, name),
             Self::Harmless(why) => notes.harmless(&line.location, name, why),
             Self::Noted(why) => notes.left_out(&line.location, name, why),
+            Self::Dangerous(why) => {
+                notes.review_traffic(&line.location, format!("{name} is left out: {why}"))
+            }
             Self::Fatal(why) => return Err(line.obstacle(why)),
         }
         Ok(())

@@ -17,7 +17,7 @@ pub(super) struct Proxies<'a> {
 }
 
 impl<'a> Proxies<'a> {
-    pub(super) fn read(sections: &'a [Section]) -> Result<Self, Refusal> {
+    pub(super) fn read(sections: &'a [Section], http_as_tcp: bool) -> Result<Self, Refusal> {
         let mut proxies = Self { list: Vec::new(), backends: HashMap::new(), servers: HashMap::new() };
         let mut entries = 0;
         for (index, section) in sections.iter().filter(|section| section.kind != Kind::Defaults).enumerate() {
@@ -39,7 +39,7 @@ impl<'a> Proxies<'a> {
                     .location
                     .refuse(format!("the section at {first} has the same name, which HAProxy refuses too")));
             }
-            let proxy = Proxy::read(section, sections);
+            let proxy = Proxy::read(section, sections, http_as_tcp);
             proxies.servers.extend(
                 proxy.servers.iter().enumerate().map(|(number, server)| ((index, server.name), number)),
             );

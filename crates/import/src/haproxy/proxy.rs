@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::bind::{self, Bind};
 use super::check_lines::CheckLines;
-use super::keywords::{self, Absence, TUNING};
+use super::keywords::{self, Absence, HTTP_RULE, TUNING};
 use super::sections::{Line, Section};
 use super::server::{self, Options, Server, Setting};
 use super::{Obstacle, values};
@@ -14,8 +14,8 @@ use crate::notes::Notes;
 #[derive(Default)]
 pub(super) struct Proxy<'a> {
     pub(super) is_disabled: bool,
-    /// The `mode` line, unless the mode is `tcp`.
-    pub(super) other_mode: Option<&'a Line>,
+    /// True in mode http, where further keywords take effect.
+    is_http: bool,
     /// True if the section itself has a line for the statistics page or the metrics.
     pub(super) has_statistics: bool,
     pub(super) binds: Vec<Bind<'a>>,
@@ -46,10 +46,16 @@ pub(super) struct Proxy<'a> {
 }
 
 impl<'a> Proxy<'a> {
-    pub(super) fn read(section: &'a Section, all: &'a [Section]) -> Self {
-        let chain = std::iter::successors(Some(section), |section| Some(&all[section.defaults?]));
-        let mut proxy = Self::default();
-        for section in Vec::from_iter(chain).into_iter().rev() {
+    /// With `http_as_tcp`, mode http is no obstacle by itself.
+    pub(super) fn read(section: &'a Section, all: &'a [Section], http_as_tcp: bool) -> Self {
+        let chain: Vec<&Section> =
+            std::iter::successors(Some(section), |section| Some(&all[section.defaults?])).collect();
+        // The last mode also applies to the lines before it.
+        let mode =
+            chain.iter().flat_map(|section| section.lines.iter().rev()).find(|line| line.keyword() == "mode");
+        let mut proxy =
+            Self { is_http: mode.is_some_and(|line| line.words() == ["mode", "http"]), ..Self::default() };
+        for section in chain.into_iter().rev() {
             proxy.has_statistics = false;
             proxy.check.begin_section();
             for line in &section.lines {
@@ -60,9 +66,22 @@ impl<'a> Proxy<'a> {
         for server in &proxy.servers {
             server.options.note_absent(&mut proxy.notes, &mut proxy.obstacles);
         }
-        if let Some(line) = proxy.other_mode {
-            let why = "its mode is not tcp, so HAProxy reads the payload, which Phalanx does not: if it needs no HTTP rule, set mode tcp in a copy";
-            proxy.obstacles = vec![line.obstacle(why)];
+        match mode.filter(|line| line.words() != ["mode", "tcp"]) {
+            None => {}
+            Some(line) if proxy.is_http && http_as_tcp => {
+                let what = "mode http becomes a TCP service: all requests of a connection go to one server, and members neither \
+                            validate, retry nor log requests, nor send error pages";
+                proxy.notes.rerouted(&line.location, what);
+            }
+            Some(line) if proxy.is_http && proxy.obstacles.is_empty() => {
+                let why = "its mode is not tcp, so HAProxy reads the payload, which Phalanx does not: to balance its \
+                           connections instead of its requests, import with --http-as-tcp";
+                proxy.obstacles = vec![line.obstacle(why)];
+            }
+            Some(line) => {
+                let why = "its mode is not tcp, so HAProxy reads the payload, which Phalanx does not";
+                proxy.obstacles = vec![line.obstacle(why)];
+            }
         }
         proxy
     }
@@ -70,8 +89,11 @@ impl<'a> Proxy<'a> {
     fn line(&mut self, line: &'a Line) -> Result<(), Obstacle> {
         let words = line.words();
         self.has_statistics |= words[0] == "stats" || words.contains(&"prometheus-exporter");
+        if self.is_http && changes_http(&words) {
+            return Err(line.obstacle(HTTP_RULE));
+        }
         match words[..] {
-            ["mode", mode] => self.other_mode = (mode != "tcp").then_some(line),
+            ["mode", _] => {}
             ["disabled"] => self.is_disabled = true,
             ["enabled"] => self.is_disabled = false,
             ["bind", list, ref options @ ..] => {
@@ -120,8 +142,8 @@ impl<'a> Proxy<'a> {
                 _ => {}
             },
             _ => {
-                let absence =
-                    keywords::absence(words[0]).ok_or_else(|| line.obstacle(keywords::unknown(words[0])))?;
+                let absence = keywords::absence(words[0], self.is_http)
+                    .ok_or_else(|| line.obstacle(keywords::unknown(words[0])))?;
                 absence.report(keywords::named(words[0]), line, &mut self.notes)?;
             }
         }
@@ -138,7 +160,7 @@ impl<'a> Proxy<'a> {
                 self.check.set_option(line, &mut self.notes)
             }
             _ => {
-                let absence = keywords::absence(&format!("option-{name}"));
+                let absence = keywords::absence(&format!("option-{name}"), self.is_http);
                 let absence = absence.unwrap_or(Absence::Noted("the import does not know it"));
                 absence.report(&format!("option {}", keywords::named(name)), line, &mut self.notes)?;
             }
@@ -161,5 +183,16 @@ impl<'a> Proxy<'a> {
             "client" | "server" | "tunnel" => self.notes.usual(&line.location, format!("timeout {name}")),
             _ => self.notes.harmless(&line.location, format!("timeout {}", keywords::named(name)), TUNING),
         }
+    }
+}
+
+/// Returns true if a line that mode tcp can have too depends on the requests in mode http, or changes their protocol.
+fn changes_http(words: &[&str]) -> bool {
+    match words {
+        ["balance", algorithm, ..] => keywords::is_among(algorithm, "uri url_param hdr*"),
+        ["server", _, _, options @ ..] | ["default-server", options @ ..] => {
+            options.iter().any(|option| matches!(*option, "proto" | "redir"))
+        }
+        _ => false,
     }
 }

@@ -560,6 +560,46 @@ fn no_word_of_a_check_a_bind_or_a_server_is_dropped_without_a_note() {
     }
 }
 
+#[test]
+fn mode_http_converts_only_with_its_option_and_without_a_rule() {
+    let options = Options { http_as_tcp: true, ..usual() };
+    let plain = listen("option forwardfor;errorfile 503 /503.http | mode http");
+    assert_refused(&plain, "--http-as-tcp");
+    Accepted::on(run(&plain, &options), &FakeHost)
+        .notes(2, "must not trust such a header")
+        .notes(3, "left out: errorfile")
+        .notes(6, "all requests of a connection go to one server");
+    for rule in [
+        "http-request deny",
+        "redirect scheme https",
+        "cookie id insert",
+        "balance uri",
+        "default-server proto h2",
+        "use_backend a if { path_beg /a }",
+        "mode log",
+    ] {
+        let outcome = run(&listen(&format!("mode http | {rule}")), &options);
+        assert!(outcome.result.is_err(), "{rule}: {outcome:?}");
+    }
+    // In mode tcp, HAProxy ignores the rule.
+    converted(&listen("mode http | http-request deny;mode tcp"));
+}
+
+#[test]
+fn backend_that_has_only_statistics_is_no_lost_service() {
+    let with_backend = |lines: &str| {
+        format!(
+            "{}frontend f\nmode http\nbind :8404\ndefault_backend b\nbackend b\nmode http\n{lines}",
+            listen("")
+        )
+    };
+    converted(&with_backend("stats enable")).is_silent_on("left out");
+    assert!(warnings(&with_backend("stats enable"), &usual()).is_empty());
+    for lines in ["stats enable\nserver t 10.0.1.22", ""] {
+        assert!(warnings(&with_backend(lines), &usual())[0].starts_with("1 service is left out"), "{lines}");
+    }
+}
+
 proptest! {
     #[test]
     fn first_matching_rule_decides_for_every_client(

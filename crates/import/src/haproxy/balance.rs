@@ -21,8 +21,17 @@ pub(crate) enum Choice {
     LeastConnections,
     /// The first usable server takes all connections.
     First,
+    /// Like [`Self::First`], but a server that has failed does not take the connections back.
+    StickyFirst,
     /// Client affinity, with its timeout.
     Client(Option<Duration>),
+}
+
+impl Choice {
+    /// Returns true if one server takes all connections, and the others are spares.
+    pub(super) const fn has_one_server(self) -> bool {
+        matches!(self, Self::First | Self::StickyFirst)
+    }
 }
 
 pub(crate) struct Balance {
@@ -34,8 +43,9 @@ pub(crate) struct Balance {
 pub(super) fn read(proxy: &Proxy<'_>, section: &Location, notes: &mut Notes) -> Result<Balance, Obstacle> {
     let location = proxy.balance.map_or(section, |line| &line.location);
     let mut choice = proxy.balance.map_or(Ok(Choice::Hash), |line| algorithm(line, proxy))?;
-    if let Some(timeout) = stickiness(proxy, notes)? {
+    if let Some(sticky) = stickiness(proxy, notes)? {
         match choice {
+            _ if sticky == Choice::StickyFirst => {}
             Choice::First => {
                 return Err(location.with("it combines balance first with a stick table".to_owned()));
             }
@@ -47,7 +57,7 @@ pub(super) fn read(proxy: &Proxy<'_>, section: &Location, notes: &mut Notes) -> 
             }
             _ => {}
         }
-        choice = Choice::Client(Some(timeout));
+        choice = sticky;
     }
     match choice {
         Choice::Hash => notes.usual(location, "balance roundrobin"),
@@ -55,6 +65,12 @@ pub(super) fn read(proxy: &Proxy<'_>, section: &Location, notes: &mut Notes) -> 
             .changed(location, "all servers but the first become spares, which are used in HAProxy's order"),
         Choice::Client(_) => {
             notes.rerouted(location, "client affinity may give a client another backend than HAProxy did")
+        }
+        Choice::StickyFirst => {
+            let what = "stick on dst becomes a primary with spares and on_recovery = \"manual\": members begin with the \
+                        first server, so put the one that HAProxy uses now (see `show table`) first. A server that fails stays \
+                        drained until `phalanx undrain`, and then takes new connections from any later one";
+            notes.review_traffic(proxy.sticks.first().map_or(location, |line| &line.location), what);
         }
         Choice::LeastConnections => {}
     }
@@ -107,38 +123,36 @@ fn algorithm(line: &Line, proxy: &Proxy<'_>) -> Result<Choice, Obstacle> {
     }
 }
 
-/// Returns how long a stick table keeps a client on its server.
-fn stickiness(proxy: &Proxy<'_>, notes: &mut Notes) -> Result<Option<Duration>, Obstacle> {
+/// Returns the choice that the stick rules make, if they take effect.
+fn stickiness(proxy: &Proxy<'_>, notes: &mut Notes) -> Result<Option<Choice>, Obstacle> {
     let mut matches = false;
     let mut stores = false;
+    let mut key = None;
     for line in &proxy.sticks {
         match line.words()[1..] {
-            [rule @ ("on" | "match" | "store-request"), "src"] => {
+            [rule @ ("on" | "match" | "store-request"), fetch @ ("src" | "dst" | "dst_port")]
+                if key.is_none_or(|earlier| earlier == fetch) =>
+            {
                 matches |= rule != "store-request";
                 stores |= rule != "match";
+                key = Some(fetch);
             }
-            [_, "dst" | "dst_port", ..] => {
-                let why = "its stick table keeps all clients on one server, even after another recovers: for one writer, \
-                           use backup servers, and set on_recovery = \"manual\" after the import";
-                return Err(line.obstacle(why));
-            }
-            [_, "src", ..] => {
+            [_, "src" | "dst" | "dst_port", _, ..] => {
                 return Err(line.obstacle("its stick rule has a condition or another section's table"));
             }
-            _ => return Err(line.obstacle("it sticks by more than the client's address")),
+            _ => return Err(line.obstacle("it sticks by more than the client's address or the service's")),
         }
     }
     let Some(table) = proxy.stick_table.filter(|_| matches && stores) else { return Ok(None) };
+    // All clients of a service have the same destination, and so the same server.
+    if key != Some("src") {
+        return Ok(Some(Choice::StickyFirst));
+    }
     let words = table.words();
     let expire = words.windows(2).find(|pair| pair[0] == "expire").map(|pair| values::time(pair[1], table));
     let range = Duration::from_secs(1)..=MAX_AFFINITY_TIMEOUT;
-    Ok(Some(values::limited(
-        expire.unwrap_or(Ok(Duration::MAX))?,
-        range,
-        "affinity_timeout",
-        &table.location,
-        notes,
-    )))
+    let expire = expire.unwrap_or(Ok(Duration::MAX))?;
+    Ok(Some(Choice::Client(Some(values::limited(expire, range, "affinity_timeout", &table.location, notes)))))
 }
 
 fn slow_start(proxy: &Proxy<'_>, choice: Choice, notes: &mut Notes) -> Result<Option<Duration>, Obstacle> {

@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use phalanx_config::DatabaseRole;
 
-use super::balance::{self, Balance, Choice};
+use super::balance::{self, Balance};
 use super::check::{self, Check};
 use super::probe::{self, Connect, Probe};
 use super::proxies::Proxies;
@@ -112,7 +112,7 @@ impl<'a> Pools<'a> {
         let mut names = HashSet::new();
         let mut first_loss = None;
         let mut servers: Vec<&Server<'_>> = proxy.servers.iter().collect();
-        if balance.choice == Choice::First {
+        if balance.choice.has_one_server() {
             servers = balance::in_order_of_use(proxy)?;
         }
         for server in servers {
@@ -159,7 +159,7 @@ impl<'a> Pools<'a> {
         if let Some(obstacle) = first_loss.filter(|_| backends.is_empty()) {
             return Err(obstacle);
         }
-        if balance.choice == Choice::First {
+        if balance.choice.has_one_server() {
             backends.iter_mut().skip(1).for_each(|backend| backend.is_spare = true);
         }
         // The reader takes a service whose weights are all 0 for a mistake, unless the backends are drained.
@@ -176,7 +176,7 @@ impl<'a> Pools<'a> {
                 single_primary = true to make new connections wait instead";
             notes.review(&section.location, advice);
         }
-        let uses_first_spare = balance.choice == Choice::First || !proxy.uses_all_backups;
+        let uses_first_spare = balance.choice.has_one_server() || !proxy.uses_all_backups;
         Ok(Pool { balance, uses_first_spare, role, backends })
     }
 

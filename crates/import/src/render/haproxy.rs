@@ -32,7 +32,7 @@ pub(crate) fn service(service: &Service, source: IpNet, interface: Option<&Strin
         out.field(key, prefixes.iter().map(IpNet::to_string).collect::<Vec<_>>());
     }
     match pool.balance.choice {
-        Choice::Hash | Choice::First => {}
+        Choice::Hash | Choice::First | Choice::StickyFirst => {}
         Choice::LeastConnections => out.field("balance", "least_connections"),
         Choice::Client(timeout) => {
             out.field("affinity", "client");
@@ -54,7 +54,7 @@ pub(crate) fn service(service: &Service, source: IpNet, interface: Option<&Strin
     let shared = checks.and_then(|checks| checks.first().copied());
     if let Some(check) = shared {
         out.section("[service.health]");
-        health(&mut out, check);
+        health(&mut out, check, pool.balance.choice);
     }
     for backend in &pool.backends {
         out.section("[[service.backend]]");
@@ -66,7 +66,7 @@ pub(crate) fn service(service: &Service, source: IpNet, interface: Option<&Strin
         out.optional("spare", backend.is_spare.then_some(true));
         if let Some(check) = backend.check.as_ref().filter(|check| Some(*check) != shared) {
             out.section("[service.backend.health]");
-            health(&mut out, check);
+            health(&mut out, check, pool.balance.choice);
         }
         if out.0.len() > MAX_BYTES {
             break;
@@ -90,7 +90,7 @@ pub(crate) fn on_members(address: IpAddr, ports: Ports) -> String {
     out.0
 }
 
-fn health(out: &mut Toml, check: &Check) {
+fn health(out: &mut Toml, check: &Check, choice: Choice) {
     match &*check.probe {
         Probe::Tcp => out.field("kind", "tcp"),
         Probe::Exchange { send, expect } => {
@@ -146,6 +146,7 @@ fn health(out: &mut Toml, check: &Check) {
     out.field("rise", check.rise);
     out.field("fall", check.fall);
     out.optional("on_failure", check.ends_connections.then_some("reset"));
+    out.optional("on_recovery", (choice == Choice::StickyFirst).then_some("manual"));
 }
 
 /// Writes a text on one line, even if it has line breaks.

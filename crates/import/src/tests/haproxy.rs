@@ -250,7 +250,8 @@ fn section_is_left_out_if_it_would_serve_other_clients_or_servers() {
         ("tcp-request content lua.hunter2", "no counterpart"),
         ("tcp-request content reject", "no client"),
         ("hunter2", "does not know"),
-        ("stick on dst", "one server"),
+        ("stick on dst table other", "another section's table"),
+        ("stick on src;stick on dst", "more than the client's address"),
         ("server own 127.0.0.1:81", "loopback"),
         ("option httpchk GET /?token=hunter2", "password"),
         ("option httpchk GET \"/${REDIS_PASSWORD}\"", "password"),
@@ -598,6 +599,22 @@ fn backend_that_has_only_statistics_is_no_lost_service() {
     for lines in ["stats enable\nserver t 10.0.1.22", ""] {
         assert!(warnings(&with_backend(lines), &usual())[0].starts_with("1 service is left out"), "{lines}");
     }
+}
+
+#[test]
+fn stick_on_dst_becomes_a_primary_with_spares_and_manual_recovery() {
+    let servers = "server t 10.0.1.22 check backup;server u 10.0.1.23 check";
+    let imported =
+        converted(&listen(&format!("stick on dst;stick-table type ip size 1;option allbackups;{servers}")));
+    imported
+        .has("spares = \"first\"")
+        .has("on_recovery = \"manual\"")
+        .notes(5, "put the one that HAProxy uses now");
+    assert_eq!(imported.backends(), ["10.0.1.23", "10.0.1.21", "10.0.1.22"]);
+    let spares: Vec<bool> =
+        imported.config.services[0].backends.iter().map(|backend| backend.spare).collect();
+    assert_eq!(spares, [false, true, true]);
+    converted(&listen(&format!("balance first;{servers}"))).lacks("on_recovery");
 }
 
 proptest! {

@@ -47,6 +47,9 @@ pub use notes::{Importance, Location, Note, Refusal};
 use notes::Notes;
 use validate::Validator;
 
+/// The end of a request for a Redis server's role.
+const REDIS_QUIT: &[u8] = b"QUIT\r\n";
+
 /// The settings that the input cannot provide.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
@@ -150,6 +153,13 @@ pub struct SecretFile {
     pub path: PathBuf,
     /// The request.
     pub content: SecretBytes,
+}
+
+impl SecretFile {
+    /// Returns true if an existing file with this content serves the check. Earlier releases wrote no `QUIT`.
+    pub fn accepts(&self, found: &[u8]) -> bool {
+        self.content.0.strip_prefix(found).is_some_and(|rest| rest.is_empty() || rest == REDIS_QUIT)
+    }
 }
 
 /// Converts `input` to a configuration that is valid on `host`. Included files come from `files`.

@@ -203,7 +203,8 @@ fn provide_key(path: &Path) {
 
 /// Creates a check's request file, which only its owner can read. It replaces no file, because a member may be using that.
 /// A file with another request is an error, because the imported check would send that one.
-fn provide_request(SecretFile { path, content }: &SecretFile) -> Result<(), String> {
+fn provide_request(request: &SecretFile) -> Result<(), String> {
+    let SecretFile { path, content } = request;
     let write = || {
         path.parent().map_or(Ok(()), fs::create_dir_all)?;
         let mut file = fs::File::options().write(true).create_new(true).mode(0o600).open(path)?;
@@ -219,7 +220,7 @@ fn provide_request(SecretFile { path, content }: &SecretFile) -> Result<(), Stri
                 "warning: cannot write {shown} ({error}): import as root, or choose another directory with --key-file"
             )
         }
-        Err(_) if Disk.read(path).is_ok_and(|found| found == content.0) => return Ok(()),
+        Err(_) if Disk.read(path).is_ok_and(|found| request.accepts(&found)) => return Ok(()),
         Err(_) => {
             return Err(format!(
                 "{shown}: error: the file exists and does not have the check's request: remove it, and import again."

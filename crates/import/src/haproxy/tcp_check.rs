@@ -7,6 +7,7 @@ use super::keywords::is_among;
 use super::probe::{Expect, Reply, unsupported_expect};
 use super::sections::Line;
 use super::words::hex_byte;
+use crate::REDIS_QUIT;
 use crate::notes::Notes;
 
 /// The words of the requests that are printed. Any other word may be a password.
@@ -57,7 +58,11 @@ pub(super) fn read(rules: &[&Line], notes: &mut Notes) -> Result<Option<Dialogue
             bytes.ok_or_else(|| line.obstacle("its check has a rule that needs a script check"))?;
         // A check ends its connection by itself.
         if bytes.trim_ascii().eq_ignore_ascii_case(b"QUIT") && !steps.is_empty() {
-            notes.harmless(&line.location, "QUIT", "a check resets its connection when it has the reply, and does not test the rules from QUIT on");
+            notes.harmless(
+                &line.location,
+                "QUIT",
+                "a check ends when it has the reply, and does not test the rules from QUIT on",
+            );
             break;
         }
         has_variable |= line.has_variable;
@@ -104,6 +109,12 @@ pub(super) fn read(rules: &[&Line], notes: &mut Notes) -> Result<Option<Dialogue
         notes.changed(&line.location, "the check does not send the requests after this line");
     }
     request.truncate(sent);
+    // A Redis server of the other role keeps the connection open, so its check would fail only at the timeout.
+    let asks_for_role = matches!(&reply, Reply::Contains(text) if text.trim().starts_with("role:"));
+    let last_request = &request[earlier.last().map_or(0, |step| step.sent)..];
+    if asks_for_role && is_redis_info(last_request) && sent + REDIS_QUIT.len() <= Exchange::MAX_REQUEST {
+        request.extend(REDIS_QUIT);
+    }
     let expect = match reply {
         Reply::Contains(text) if verified > 0 => {
             Reply::Both { start: BytePattern::from(start.as_bytes()).to_string(), text }
@@ -132,6 +143,12 @@ fn redis_acknowledgements(steps: &[Step<'_>], request: &[u8]) -> (String, usize)
         from = step.sent;
     }
     (start, steps.len())
+}
+
+/// Returns true if a request is complete, and has Redis's command `INFO`.
+fn is_redis_info(request: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(request).to_ascii_lowercase();
+    text.ends_with('\n') && text.split_ascii_whitespace().any(|word| word == "info")
 }
 
 /// Returns the words of a request that is exactly one Redis command, inline or as a RESP array.

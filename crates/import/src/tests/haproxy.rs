@@ -131,11 +131,13 @@ fn redis_password_is_only_in_the_request_file() {
         .notes(26, "server kv-c");
     let outcome = run(REDIS, &usual());
     assert!(!format!("{outcome:?}").contains("hunter2"));
-    assert_eq!(outcome.result.unwrap().secret_files[0].content.0, b"AUTH hunter2\r\nINFO replication\r\n");
+    let file = outcome.result.unwrap().secret_files.remove(0);
+    assert_eq!(file.content.0, b"AUTH hunter2\r\nINFO replication\r\nQUIT\r\n");
+    assert!(file.accepts(b"AUTH hunter2\r\nINFO replication\r\n") && !file.accepts(b"AUTH hunter2\r\n"));
     let mut options = usual();
     options.variables.remove("REDIS_PASSWORD");
     Accepted::on(run(REDIS, &options), &FakeHost)
-        .has(r#"send = "INFO replication\r\n""#)
+        .has(r#"send = "INFO replication\r\nQUIT\r\n""#)
         .notes(15, "REDIS_PASSWORD is not set");
 }
 
@@ -615,6 +617,16 @@ fn stick_on_dst_becomes_a_primary_with_spares_and_manual_recovery() {
         imported.config.services[0].backends.iter().map(|backend| backend.spare).collect();
     assert_eq!(spares, [false, true, true]);
     converted(&listen(&format!("balance first;{servers}"))).lacks("on_recovery");
+}
+
+#[test]
+fn only_a_request_for_the_role_of_redis_ends_with_quit() {
+    let check =
+        |rules: &str| converted(&listen(&format!("option tcp-check;{rules}").replace(';', ";tcp-check ")));
+    check(r"send info\r\n;expect string role:master").has(r#"send = "info\r\nQUIT\r\n""#);
+    // The reply to QUIT would pass this check.
+    check(r"send NOOP\r\n;expect string +OK;send QUIT\r\n").has(r#"send = "NOOP\r\n""#);
+    check(r"send STATUS\r\n;expect string role:master").lacks("QUIT");
 }
 
 proptest! {

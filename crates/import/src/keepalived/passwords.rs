@@ -9,6 +9,13 @@ pub(super) const KEYWORDS: &[&str] = &["auth_pass", "auth-pass", "password"];
 const NAMES: &[&str] =
     &["pass", "pwd", "secret", "token", "apikey", "api_key", "api-key", "auth", "credential", "community"];
 
+/// The endings of further names that query parameters for credentials have.
+const QUERY_NAMES: &[&str] =
+    &["key", "sig", "signature", "hmac", "jwt", "bearer", "otp", "session", "sessionid", "sid"];
+
+/// The fewest letters and digits in a row that are taken for a random key. Words and versions are shorter.
+const MIN_KEY: usize = 16;
+
 /// Parts of program names, each with the short option that takes a password in such programs.
 const SHORT_OPTIONS: &[(&str, &str)] = &[
     ("mysql", "-p"),
@@ -69,8 +76,25 @@ impl Passwords {
         self.0.contains(text)
             || text.split(['/', '?', '&', '=', ':', '@']).any(|part| self.0.contains(part))
             || text.split(['?', '&']).any(names_credential)
+            || text.split_once('?').is_some_and(|(_, query)| query.split(['&', ';']).any(is_secret_parameter))
             || authority.split_once('@').is_some_and(|(user, _)| user.contains(':'))
     }
+}
+
+/// Returns true if the name or the value of a query parameter looks like a credential.
+fn is_secret_parameter(parameter: &str) -> bool {
+    let (name, value) = parameter.split_once('=').unwrap_or(("", parameter));
+    let name = name.to_ascii_lowercase();
+    let is_random = |part: &str| {
+        part.len() >= MIN_KEY
+            && part.bytes().any(|byte| byte.is_ascii_digit())
+            && part.bytes().any(|byte| byte.is_ascii_alphabetic())
+    };
+    let is_uuid = is_random(value) && value.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
+    is_credential(&name) && !name.ends_with("file")
+        || QUERY_NAMES.iter().any(|ending| name.ends_with(ending))
+        || is_uuid
+        || value.split(|character: char| !character.is_ascii_alphanumeric()).any(is_random)
 }
 
 /// Returns true if an argument has the form `user:password`. Harmless arguments can have it too.

@@ -629,6 +629,24 @@ fn only_a_request_for_the_role_of_redis_ends_with_quit() {
     check(r"send STATUS\r\n;expect string role:master").lacks("QUIT");
 }
 
+#[test]
+fn query_parameter_that_looks_like_a_secret_is_not_printed() {
+    for query in [
+        "access_key=hunter2",
+        "a=1&X-Amz-Signature=hunter2",
+        "profile_token=hunter2",
+        "k=hunter2Zq81LmW04xT",
+        "hunter2Zq81LmW04xT",
+        "id=3f2b8c1e-7a4d-4e09-b6c5-91d0e2f7a8b3",
+    ] {
+        assert_refused(&listen(&format!("option httpchk GET /up?{query}")), "password");
+    }
+    for query in ["lag=1048576", "tag_region=eu-central-1-primary", "verbose", "exclude=etcd"] {
+        converted(&listen(&format!("option httpchk GET /up?{query}")))
+            .has(&format!("path = \"/up?{query}\""));
+    }
+}
+
 proptest! {
     #[test]
     fn first_matching_rule_decides_for_every_client(

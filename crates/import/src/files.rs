@@ -19,6 +19,10 @@ pub trait Files {
     fn find(&self, pattern: &str) -> Vec<PathBuf>;
     /// Reads a file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
+    /// Reads a file that the input names, and not the operator. A FIFO or a terminal is an error, because it may never end.
+    fn read_regular(&self, path: &Path) -> io::Result<Vec<u8>> {
+        self.read(path)
+    }
     /// Returns a path that is the same for all names of a file.
     fn canonical(&self, path: &Path) -> PathBuf {
         path.to_owned()
@@ -52,6 +56,14 @@ impl Files for Disk {
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         read_limited(File::open(path)?)
+    }
+
+    fn read_regular(&self, path: &Path) -> io::Result<Vec<u8>> {
+        // HAProxy's files name /dev/null for a list that is filled at run time.
+        if !path.metadata()?.is_file() && path != Path::new("/dev/null") {
+            return Err(io::Error::other("it is not a regular file"));
+        }
+        self.read(path)
     }
 
     fn canonical(&self, path: &Path) -> PathBuf {

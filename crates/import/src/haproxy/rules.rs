@@ -210,7 +210,7 @@ impl Rules<'_> {
         let path = Path::new(&*line.location.file).parent().unwrap_or(Path::new("")).join(path);
         let bytes = self
             .files
-            .read(&path)
+            .read_regular(&path)
             .map_err(|error| line.obstacle(format!("cannot read the ACL's file ({error})")))?;
         self.spend(bytes.len() / size_of::<IpNet>(), line)?;
         files::decode(&bytes, &line.location)

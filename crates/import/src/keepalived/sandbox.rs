@@ -105,7 +105,7 @@ impl<'a> Sandbox<'a> {
 fn search(files: &dyn Files, program: &str) -> Option<Vec<String>> {
     // `find` returns only regular files.
     let path = files.find(&glob::Pattern::escape(program)).pop().filter(|_| program.starts_with('/'))?;
-    let bytes = files.read(&path).ok()?;
+    let bytes = files.read_regular(&path).ok()?;
     if bytes.starts_with(b"\x7fELF") {
         return Some(Vec::new());
     }

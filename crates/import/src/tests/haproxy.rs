@@ -647,6 +647,21 @@ fn query_parameter_that_looks_like_a_secret_is_not_printed() {
     }
 }
 
+#[test]
+fn list_of_addresses_must_be_a_regular_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("h.cfg");
+    assert!(
+        std::process::Command::new("mkfifo").arg(directory.path().join("fifo")).status().unwrap().success()
+    );
+    let with_list = |name: &str| {
+        let text = listen(&format!("tcp-request connection reject if {{ src -f {name} }}"));
+        import(Input { path: &path, bytes: text.as_bytes() }, &usual(), &Disk, &FakeHost)
+    };
+    assert!(format!("{:?}", with_list("fifo").notes).contains("not a regular file"));
+    assert!(with_list("/dev/null").result.is_ok());
+}
+
 proptest! {
     #[test]
     fn first_matching_rule_decides_for_every_client(

@@ -47,15 +47,17 @@ pub use keys::ClusterKey;
 pub use lookalike_characters::{counted, printable, shown};
 pub use model::address_role::AddressRole;
 pub use model::arp_limit::{arp_limit, count_ipv4_addresses, unlimited_arp_note};
+pub use model::backend_settings::{BackendDefinition, BackendSpec};
 pub use model::balance::{Balance, Spares};
 pub use model::bgp::{
     BgpConfig, BgpPeer, BgpRole, Community, Password, PeerAddress, PeerAsn, RouteAttributes,
 };
 pub use model::check_load::CheckKey;
+pub use model::check_settings::{HealthDefinition, HealthSpec};
 pub use model::claims::Claims;
 pub use model::definition::{
-    Affinity, BackendDefinition, CheckProtocol, ForwardingMethod, HealthDefinition, ReplyLength,
-    ServiceDefinition, ServiceDefinitions, ServicePorts, StatusList, StatusRange,
+    Affinity, CheckProtocol, ForwardingMethod, ReplyLength, ServiceDefinitions, ServicePorts, StatusList,
+    StatusRange,
 };
 pub use model::dns_query::{DnsQuery, RecordType};
 pub use model::effective_services::EffectiveServices;
@@ -67,6 +69,7 @@ pub use model::http_method::HttpMethod;
 pub use model::kubernetes::{
     AddressPool, AddressRange, KubernetesConfig, NodeDefaults, NodeRole, PoolAdvertising,
 };
+pub use model::notation::duration_text;
 pub use model::old_members::unsupported_setting;
 pub use model::on_members::{Active, BackendSource, OnMembers, OnMove, Priority};
 pub use model::placement::{LabelRequirement, Labels, Placement};
@@ -74,9 +77,9 @@ pub use model::restart_required::is_reloadable;
 pub use model::row_rules::conflict_with_rows;
 pub use model::run_as::RunAs;
 pub use model::server_name::server_name;
+pub use model::service_settings::{ServiceDefinition, ServiceSpec};
 pub use model::service_spec::{
-    AllDown, BackendSpec, CheckTarget, DatabaseRole, HealthKind, HealthSpec, OnFailure, OnRecovery, Previous,
-    Protocol, ServiceSpec, method_name,
+    AllDown, CheckTarget, DatabaseRole, HealthKind, OnFailure, OnRecovery, Previous, Protocol, method_name,
 };
 pub use model::settings::{
     AdminConfig, AdminTls, BackupSite, CacheMode, ClusterConfig, ForwarderConfig, LogConfig, LogFormat,

@@ -2,10 +2,13 @@
 
 pub(crate) mod address_role;
 pub(crate) mod arp_limit;
+pub(crate) mod backend_settings;
 pub(crate) mod balance;
 pub(crate) mod bgp;
 pub(crate) mod check_load;
+pub(crate) mod check_settings;
 pub(crate) mod claims;
+pub(crate) mod declaration;
 pub(crate) mod definition;
 pub(crate) mod dns_query;
 pub(crate) mod effective_config;
@@ -24,10 +27,12 @@ pub(crate) mod restart_required;
 pub(crate) mod row_rules;
 pub(crate) mod run_as;
 pub(crate) mod server_name;
+pub(crate) mod service_settings;
 pub(crate) mod service_spec;
 pub(crate) mod settings;
 pub(crate) mod settings_digest;
 pub(crate) mod shared_hosts;
+mod show;
 pub(crate) mod site_rules;
 pub(crate) mod site_share;
 pub(crate) mod to_definition;

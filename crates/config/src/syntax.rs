@@ -7,6 +7,7 @@ pub(crate) mod format;
 pub(crate) mod host_names;
 pub(crate) mod json;
 pub(crate) mod keepalived_terms;
+pub(crate) mod keywords;
 pub(crate) mod large_tree;
 pub(crate) mod port_range;
 pub(crate) mod size_limits;

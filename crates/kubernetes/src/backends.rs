@@ -161,15 +161,10 @@ pub(crate) fn select(
     let backends = reachable().filter_map(|(candidate, address)| {
         let drain = best.is_none() || candidate.rank() != best;
         (!drain || protocol == Protocol::Tcp || candidate.delivers_datagrams()).then(|| BackendSpec {
-            address,
-            port: None,
-            name: String::new(),
             weight: candidate.weight.min(MAX_WEIGHT),
             drain,
-            spare: false,
             site: candidate.target.node.zone.clone(),
-            health: None,
-            member: None,
+            ..BackendSpec::new(address)
         })
     });
     let mut backends: Vec<BackendSpec> = backends.collect();

@@ -14,11 +14,15 @@ pub(super) struct Item {
 
 /// Returns the items of the type that `declaration`, such as `pub struct Config`, begins in `source`.
 pub(super) fn items(source: &str, declaration: &str) -> Result<Vec<Item>> {
-    let (_, body) = source.split_once(&format!("\n{declaration} {{\n")).with_context(|| {
+    let mut lines = source.lines();
+    let header = format!("{declaration} {{");
+    // A type that a macro declares is indented.
+    let margin = lines.find_map(|line| line.strip_suffix(&header).filter(|margin| margin.trim().is_empty()));
+    let margin = margin.with_context(|| {
         format!("`{declaration}` has moved or was renamed: update its name in xtask/src/reference")
     })?;
     let (mut items, mut names, mut words) = (Vec::new(), Vec::new(), Vec::new());
-    for line in body.lines().take_while(|line| *line != "}") {
+    for line in lines.filter_map(|line| line.strip_prefix(margin)).take_while(|line| *line != "}") {
         let Some(line) = line.strip_prefix("    ") else { continue };
         if let Some(comment) = line.strip_prefix("///") {
             words.extend(comment.split_whitespace());

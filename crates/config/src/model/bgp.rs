@@ -8,16 +8,18 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::model::show;
 use crate::{Config, LabelRequirement, Labels};
 
 /// `[bgp]`: advertises the VIPs to routers. Its presence switches the speaker on.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct BgpConfig {
     /// The members' AS number.
     pub asn: u32,
     /// The BGP identifier, which must differ between members.
     ///
     /// Value: an IPv4 address. Default: the member's IPv4 address, or else a number that follows from its id.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub router_id: Option<Ipv4Addr>,
     /// If true, the member installs the default route that its peers advertise, with metric 80, through all routers that
     /// are on its links and usable. It replaces no other route, and one with a lower metric wins.
@@ -29,25 +31,29 @@ pub struct BgpConfig {
     /// Default: `false`.
     pub advertise_address: bool,
     /// Not a setting: the attributes of all routes.
+    #[serde(flatten)]
     pub attributes: RouteAttributes,
     /// The routers.
     #[doc(alias = "peer")]
+    #[serde(rename = "peer")]
     pub peers: Vec<BgpPeer>,
 }
 
 /// `[[bgp.peer]]`: a router to which members connect.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct BgpPeer {
     /// The router, which may be several hops away. An IPv4 session carries IPv4 VIPs. An IPv6 session carries IPv6 VIPs,
     /// and IPv4 VIPs too if the router accepts extended next hops (RFC 8950).
     ///
     /// Value: an IPv4 or IPv6 address, or `"gateway"` or `"gateway6"` for each router of the host's IPv4 or IPv6
     /// default route. Default: none, if the peer has `interface`.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<PeerAddress>,
     /// Instead of `address`: the point-to-point link to the router. If it has an IPv4 /31 or /30, the router has the other
     /// address. Otherwise both sides find each other's link-local address by router advertisements (BGP unnumbered).
     ///
     /// Value: an interface's name. Default: none.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub interface: Option<String>,
     /// The router's AS number. If it is the members' too, the session is internal (iBGP).
     ///
@@ -56,6 +62,7 @@ pub struct BgpPeer {
     /// The members' AS number towards this router.
     ///
     /// Default: the value of `bgp.asn`.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub local_asn: Option<u32>,
     /// The router's TCP port.
     ///
@@ -64,26 +71,32 @@ pub struct BgpPeer {
     /// The member's address in the session, which is also the next hop of its routes.
     ///
     /// Value: an address of this host. Default: the source address of the host's route to the router.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<IpAddr>,
     /// The file with the session's TCP MD5 password (RFC 2385): one line of up to 80 bytes. A reload reads it again.
     ///
     /// Value: a path, relative to the configuration file. Default: none.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub password_file: Option<PathBuf>,
     /// Not a setting: the contents of the password file. Members at other sites do not read it.
+    #[serde(skip)]
     pub password: Option<Password>,
     /// The most hops that the router may be away. Packets with a lower TTL than that allows are dropped (RFC 5082), so the
     /// router must send with a TTL of 255.
     ///
     /// Default: none, which accepts any TTL.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_security: Option<u8>,
     /// The members' role towards an external router (RFC 9234). A router that has a role too must have the matching one.
     ///
     /// Default: none.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub role: Option<BgpRole>,
     /// The silence after which either side ends the session. The shorter of the two sides' values applies, and
     /// keepalives are sent three times as often.
     ///
     /// Default: `"30s"`.
+    #[serde(serialize_with = "show::duration")]
     pub hold_time: Duration,
     /// If true, BFD watches the path. The router must have BFD on too. It is multihop BFD (RFC 5883) if the router is not on
     /// the member's link, or if the router uses that.
@@ -93,6 +106,7 @@ pub struct BgpPeer {
     /// The interval between BFD packets. The longer of the two sides' values applies.
     ///
     /// Default: `"200ms"`.
+    #[serde(serialize_with = "show::duration")]
     pub bfd_interval: Duration,
     /// The number of missed BFD packets after which the router withdraws the member's routes.
     ///
@@ -101,12 +115,15 @@ pub struct BgpPeer {
     /// Only members at these sites connect to the router.
     ///
     /// Value: a list of names. Default: all sites.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub sites: Vec<String>,
     /// Only members whose Kubernetes Node meets all these requirements connect to the router.
     ///
     /// Value: a list of `"KEY=VALUE"`, `"KEY!=VALUE"`, `"KEY"` or `"!KEY"`. Default: all members.
+    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "show::texts")]
     pub node_selector: Vec<LabelRequirement>,
     /// Not a setting: the attributes of the routes that this router gets.
+    #[serde(flatten)]
     pub attributes: RouteAttributes,
 }
 
@@ -134,14 +151,16 @@ impl BgpPeer {
 }
 
 /// The values of `bgp.peer.address`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub enum PeerAddress {
-    /// The given address.
-    Fixed(IpAddr),
     /// The routers of the IPv4 default route.
     Gateway,
     /// The routers of the IPv6 default route.
     Gateway6,
+    /// The given address.
+    #[serde(untagged)]
+    Fixed(IpAddr),
 }
 
 impl fmt::Display for PeerAddress {
@@ -176,7 +195,7 @@ impl PeerAsn {
 }
 
 /// The values of `bgp.peer.role`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BgpRole {
     /// The router is a provider.

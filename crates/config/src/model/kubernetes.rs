@@ -9,10 +9,11 @@ use phalanx_flow::Method;
 use serde::{Deserialize, Serialize};
 
 use crate::lookalike_characters::shown;
+use crate::model::show;
 use crate::{Config, LabelRequirement, Labels, RouteAttributes};
 
 /// `[kubernetes]`: serves Services of type LoadBalancer. Its presence switches the controller on.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct KubernetesConfig {
     /// The `spec.loadBalancerClass` of the Services to serve.
     ///
@@ -25,19 +26,23 @@ pub struct KubernetesConfig {
     /// The credentials for the API server.
     ///
     /// Value: a path, relative to the configuration file. Default: the pod's service account.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub kubeconfig: Option<PathBuf>,
     /// The namespace of the Lease that elects the member that allocates addresses.
     ///
     /// Value: a namespace. Default: that of the pod or of the kubeconfig's context.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
     /// The Node on which this member runs.
     ///
     /// Value: a Node's name, or `""` outside the cluster. Default: `$NODE_NAME`.
+    #[serde(serialize_with = "show::or_empty")]
     pub node: Option<String>,
     /// How packets reach the nodes. `"l2"` reaches those on one segment. `"gue"` reaches any, and the member on each
     /// node ends the tunnel, unless another program has the port. `"ipip"` needs a decapsulator on each node.
     ///
     /// Default: `"l2"`.
+    #[serde(serialize_with = "show::method")]
     pub method: Method,
     /// The port of kube-proxy's `/healthz`. A node gets no new connections while that fails, if it has ever answered.
     /// With 0, nodes are not checked.
@@ -51,6 +56,7 @@ pub struct KubernetesConfig {
     pub ignore_exclusion_label: bool,
     /// The address pools, in the order in which they are used.
     #[doc(alias = "pool")]
+    #[serde(rename = "pool")]
     pub pools: Vec<AddressPool>,
 }
 
@@ -121,7 +127,7 @@ impl NodeRole {
 }
 
 /// `[[kubernetes.pool]]`: addresses that Services receive as their VIPs.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct AddressPool {
     /// The unique name by which a Service selects the pool.
     ///
@@ -131,6 +137,7 @@ pub struct AddressPool {
     /// the addresses of routers and other hosts.
     ///
     /// Value: a list of addresses, prefixes and `"FIRST-LAST"` ranges.
+    #[serde(serialize_with = "show::texts")]
     pub addresses: Vec<AddressRange>,
     /// If false, only Services that request the pool or one of its addresses use it.
     ///
@@ -139,19 +146,23 @@ pub struct AddressPool {
     /// The namespaces whose Services may use the pool. They prefer it to pools without this field.
     ///
     /// Value: a list of namespaces. Default: all.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub namespaces: Vec<String>,
     /// The nodes that advertise the addresses. Pods on other nodes still get connections.
     ///
     /// Value: a list of Node names. Default: all.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<String>,
     /// The labels of the nodes that advertise the addresses. A node must match every entry, and `nodes` too.
     ///
     /// Value: a list of `"KEY=VALUE"`, `"KEY!=VALUE"`, `"KEY"` and `"!KEY"`. Default: any labels.
+    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "show::texts")]
     pub node_selector: Vec<LabelRequirement>,
     /// The interfaces on which members answer ARP and NDP for the addresses. A member that has none of them does not.
     ///
     /// Value: a list of interface names. Default: the interface on the address's subnet, or all of
     /// `forwarder.interfaces` if no member has one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub interfaces: Vec<String>,
     /// How the addresses are advertised: by ARP and NDP, by routes, or in each way that the members are configured for.
     ///
@@ -160,13 +171,15 @@ pub struct AddressPool {
     /// The BGP peers that get the addresses, each by its `address` or `interface`.
     ///
     /// Value: a list of peers. Default: all.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub peers: Vec<String>,
     /// The attributes of the routes to the pool's addresses.
+    #[serde(skip_serializing_if = "RouteAttributes::is_empty")]
     pub bgp: RouteAttributes,
 }
 
 /// The values of `kubernetes.pool.advertise`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PoolAdvertising {
     /// In each way that the member is configured for.

@@ -1,6 +1,7 @@
-//! How ports and prefixes are written.
+//! How ports, prefixes and durations are written.
 
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use ipnet::IpNet;
 
@@ -11,6 +12,11 @@ pub(crate) fn ports_text(ports: &RangeInclusive<u16>) -> String {
         (first, last) if first == last => first.to_string(),
         (first, last) => format!("{first}-{last}"),
     }
+}
+
+/// Formats a duration as it is written in the configuration file.
+pub fn duration_text(time: Duration) -> String {
+    humantime::format_duration(time).to_string().replace(' ', "")
 }
 
 /// Formats a prefix of clients as it is written: a single address has no prefix length.

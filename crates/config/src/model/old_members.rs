@@ -5,7 +5,9 @@ use std::net::IpAddr;
 use phalanx_flow::Method;
 use phalanx_membership::Release;
 
-use crate::{AllDown, Balance, DatabaseRole, HealthKind, HttpMethod, ServiceSpec, Spares};
+use crate::{
+    AllDown, BackendSpec, Balance, DatabaseRole, HealthKind, HealthSpec, HttpMethod, ServiceSpec, Spares,
+};
 
 impl ServiceSpec {
     /// Returns the settings in use that a member of some earlier release would misread, as they are written in the file.
@@ -13,50 +15,9 @@ impl ServiceSpec {
         self.features_by_release().map(|(_, setting)| setting)
     }
 
-    /// Returns [`Self::new_features`], each with the release that introduced it.
+    /// Returns [`Self::new_features`], each with the release that introduced it. A plain setting needs no row here if
+    /// its declaration has a `since`.
     fn features_by_release(&self) -> impl Iterator<Item = (Release, &'static str)> + use<> {
-        // A new field fails to compile here. Add a row for it, unless every release reads it correctly.
-        let Self {
-            name: _,
-            address: _,
-            port: _,
-            last_port: _,
-            protocol: _,
-            method: _,
-            interface: _,
-            sites: _,
-            gue_port: _,
-            gateway: _,
-            site_gateways: _,
-            site_sources: _,
-            source: _,
-            direct_clients: _,
-            affinity: _,
-            affinity_timeout: _,
-            balance: _,
-            slow_start: _,
-            allowed_sources: _,
-            denied_sources: _,
-            previous: _,
-            is_stateless: _,
-            idle_timeout: _,
-            linger: _,
-            reset_linger: _,
-            half_open_timeout: _,
-            fragment: _,
-            local_percent: _,
-            all_down: _,
-            spares: _,
-            retries: _,
-            logs_connections: _,
-            eject_for: _,
-            bgp: _,
-            health: _,
-            role: _,
-            single_primary: _,
-            on_members: _,
-            backends: _,
-        } = self;
         let has_check = |is_kind: fn(&HealthKind) -> bool| self.checks().any(|check| is_kind(&check.kind));
         let features = [
             (Release::V0_3, self.port == 0, "port = \"all\""),
@@ -124,14 +85,19 @@ impl ServiceSpec {
                 ),
                 "an HTTP check's method",
             ),
-            (Release::V0_9, self.single_primary, "single_primary"),
-            (
-                Release::V0_9,
-                self.checks().any(|check| check.connect_timeout != check.timeout),
-                "connect_timeout",
-            ),
         ];
-        features.into_iter().filter_map(|(release, is_used, setting)| is_used.then_some((release, setting)))
+        let mut in_use: Vec<_> = features
+            .into_iter()
+            .filter_map(|(release, is_used, setting)| is_used.then_some((release, setting)))
+            .collect();
+        let of_backends = self.backends.iter().flat_map(BackendSpec::recent_settings);
+        let of_checks = self.checks().flat_map(HealthSpec::recent_settings);
+        for setting in self.recent_settings().into_iter().chain(of_backends).chain(of_checks) {
+            if !in_use.contains(&setting) {
+                in_use.push(setting);
+            }
+        }
+        in_use.into_iter()
     }
 }
 

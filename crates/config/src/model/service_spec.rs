@@ -1,6 +1,5 @@
-//! The definition of a service, its backends and its health check. These types do not depend on TOML.
+//! What follows from the settings of a service, a backend and a health check, and the types of their validated values.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -12,17 +11,12 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::model::notation::ports_text;
-use crate::{Balance, Spares};
-use crate::{DnsQuery, Exchange, ExpectedResponse, OnMembers, RouteAttributes, RunAs};
+use crate::{BackendSpec, DnsQuery, Exchange, ExpectedResponse, HealthSpec, RunAs, ServiceSpec, Spares};
 
-/// The defaults of a service's fields, where they differ from those of the fields' types.
+/// The defaults that several modules need.
 pub(crate) mod defaults {
-    use super::{CheckTarget, Duration, IpAddr, Method, Protocol};
+    use super::{CheckTarget, Duration, IpAddr, Method};
 
-    pub(crate) const LINGER: Duration = Duration::from_secs(60);
-    pub(crate) const RESET_LINGER: Duration = Duration::from_secs(5);
-    pub(crate) const HALF_OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-    pub(crate) const LOCAL_PERCENT: u32 = 50;
     pub(crate) const RETRIES: u32 = 2;
     pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
     pub(crate) const CHECK_PATH: &str = "/";
@@ -38,13 +32,6 @@ pub(crate) mod defaults {
         if vip.is_ipv4() { 32 } else { 128 }
     }
 
-    pub(crate) const fn idle_timeout(protocol: Protocol) -> Duration {
-        Duration::from_secs(match protocol {
-            Protocol::Tcp => 15 * 60,
-            Protocol::Udp => 60,
-        })
-    }
-
     /// With NAT, 0 stands for each backend's port.
     pub(crate) const fn check_port(is_nat: bool, service_port: u16) -> u16 {
         if is_nat { 0 } else { service_port }
@@ -57,95 +44,6 @@ pub(crate) mod defaults {
     pub(crate) fn check_timeout(interval: Duration) -> Duration {
         interval.min(Duration::from_secs(1))
     }
-}
-
-/// `[[service]]`: one VIP and protocol, with one port, a range of ports or all ports.
-#[derive(Clone, Debug, PartialEq)]
-pub struct ServiceSpec {
-    /// The name in logs, metrics and the admin API. It must be unique, and has the same syntax as `cluster.name`.
-    /// Required.
-    pub name: String,
-    /// The service's VIP. Required.
-    pub address: IpAddr,
-    /// The service's port, the first port of its range, or 0 for all ports. Required.
-    pub port: u16,
-    /// The last port of the service's range: equal to `port` for a single port, and 65535 for all ports.
-    pub last_port: u16,
-    /// The service's protocol: TCP (the default) or UDP.
-    pub protocol: Protocol,
-    /// The forwarding method by which packets reach the backends. Required.
-    pub method: Method,
-    /// The interface on which ARP or NDP is answered, default the one in whose subnet the VIP is.
-    pub interface: Option<String>,
-    /// The sites whose members advertise the VIP, sorted. Empty for all.
-    pub sites: Vec<String>,
-    /// UDP port of the GUE decapsulator: 1 to 65535, default 6080. Only if [`Self::uses_gue`].
-    pub gue_port: u16,
-    /// The floating address that the backends use as their gateway, default none. For method nat only.
-    pub gateway: Option<IpAddr>,
-    /// The addresses from which backends are reached with source NAT. Required with method snat, and for TCP only.
-    pub source: Option<IpNet>,
-    /// The gateway of each site. [`Self::select_addresses`] copies one to `gateway`.
-    pub site_gateways: BTreeMap<String, IpAddr>,
-    /// The source prefix of each site. [`Self::select_addresses`] copies one to `source`.
-    pub site_sources: BTreeMap<String, IpNet>,
-    /// The prefixes to which a backend's packets are routed without translation, default none. For method nat only.
-    pub direct_clients: Vec<IpNet>,
-    /// With `affinity = "client"`, the length of the client's prefix that chooses the backend: default 32 or 128.
-    pub affinity: Option<u8>,
-    /// With affinity, the time for which a client keeps its backend after its last flow: 1 s to 1 day, default none.
-    pub affinity_timeout: Option<Duration>,
-    /// What chooses the backend of a new connection, default the hash.
-    pub balance: Balance,
-    /// The time in which a backend that has become usable reaches its weight: 1 s to 1 h, default none.
-    pub slow_start: Option<Duration>,
-    /// The clients whose packets are forwarded, in the order of their definition. If empty (the default), all are.
-    pub allowed_sources: Vec<IpNet>,
-    /// The clients whose packets are dropped even if `allowed_sources` covers them, default none.
-    pub denied_sources: Vec<IpNet>,
-    /// The load balancer that is being replaced, default none. For TCP only.
-    pub previous: Option<Previous>,
-    /// If true, each datagram is hashed where it enters, and no flow is recorded. Default false. For UDP only.
-    pub is_stateless: bool,
-    /// A flow expires after this time without packets: 1 s to 7 days, default 15 min for TCP and 60 s for UDP. A
-    /// connection that is idle for longer still survives as long as the backends are unchanged.
-    pub idle_timeout: Duration,
-    /// The time for which a flow is kept after its last packet, once a FIN was seen: 1 s to 1 h, default 60 s.
-    pub linger: Duration,
-    /// The time for which a flow is kept after its last packet, once a RST was seen: 100 ms to 10 min, default 5 s.
-    pub reset_linger: Duration,
-    /// The time for which a half-open flow is kept: 1 s to 5 min, default 10 s.
-    pub half_open_timeout: Duration,
-    /// If true, an encapsulated packet that exceeds the path MTU is fragmented at the outer header. If false (the
-    /// default), the client receives an ICMP "too big" error.
-    pub fragment: bool,
-    /// New connections use the backends of their entry site while at least this percentage of them, by weight, is
-    /// healthy: 1 to 100, default 50. Below that they use the backends of all sites.
-    pub local_percent: u32,
-    /// The behaviour when no backend is healthy, default use.
-    pub all_down: AllDown,
-    /// Which spare backends stand in for the regular ones, default all.
-    pub spares: Spares,
-    /// With source NAT, the number of further backends that a refused SYN may try: 0 to 10. `None` stands for the
-    /// [default](Self::default_retries).
-    pub retries: Option<u32>,
-    /// Each connection is logged at its end.
-    pub logs_connections: bool,
-    /// The time for which a backend whose handshakes fail is ejected: 5 s to 1 h. By default none is.
-    pub eject_for: Option<Duration>,
-    /// The attributes of the BGP route to the VIP, default none.
-    pub bgp: RouteAttributes,
-    /// The health check of the backends that have none of their own. Unchecked backends count as healthy.
-    pub health: Option<HealthSpec>,
-    /// The role that the health check selects, from `primary_only`, `single_primary` and `replicas_only`. Default none.
-    pub role: Option<DatabaseRole>,
-    /// If true, new connections wait while several backends pass as the primary; default false. It implies
-    /// [`DatabaseRole::Primary`], TCP, a check in `health`, and listed backends.
-    pub single_primary: bool,
-    /// Present with `backends = "members"`. The daemon then fills `backends` in.
-    pub on_members: Option<OnMembers>,
-    /// The service's backends, in the order of their definition. Without any, its packets are dropped.
-    pub backends: Vec<BackendSpec>,
 }
 
 /// `service.previous` and `service.previous_method`: the load balancer that keeps the connections that began on it.
@@ -223,45 +121,10 @@ impl AllDown {
     }
 }
 
-/// A `[[service.backend]]` section: one backend of a service.
-#[derive(Clone, Debug, PartialEq)]
-pub struct BackendSpec {
-    /// The backend's own address. Required, and unique within the service together with `port`.
-    pub address: IpAddr,
-    /// The port to which packets are translated, default the service's. It is `Some` exactly with methods nat and snat.
-    pub port: Option<u16>,
-    /// The name under which it appears in output, default empty. Only backends on one address may share a name.
-    pub name: String,
-    /// Share of the flows, relative to the service's other backends: 0 to 65535, default 100. 0 takes no new flows.
-    pub weight: u32,
-    /// If true, the backend keeps its flows but takes no new ones; default false. This acts like weight 0, but
-    /// preserves the configured weight.
-    pub drain: bool,
-    /// If true, the backend takes new flows only while no regular backend is usable; default false.
-    pub spare: bool,
-    /// The backend's site, default empty. With `cluster.owner_site = "entry"`, connections that enter at this site
-    /// prefer the backend: see [`ServiceSpec::local_percent`].
-    pub site: String,
-    /// The health check that replaces the service's for this backend. It is boxed because few backends have one.
-    pub health: Option<Box<HealthSpec>>,
-    /// With `backends = "members"`, the member whose server this is.
-    pub member: Option<MemberId>,
-}
-
 impl BackendSpec {
     /// Returns a member's own server.
     pub fn of_member(id: MemberId, address: IpAddr, name: &str, site: &str) -> Self {
-        Self {
-            address,
-            port: None,
-            name: name.to_owned(),
-            weight: crate::DEFAULT_WEIGHT,
-            drain: false,
-            spare: false,
-            site: site.to_owned(),
-            health: None,
-            member: Some(id),
-        }
+        Self { name: name.to_owned(), site: site.to_owned(), member: Some(id), ..Self::new(address) }
     }
 
     /// Returns the backend's identity within its service.
@@ -284,36 +147,6 @@ impl BackendSpec {
     pub const fn effective_weight(&self) -> u32 {
         if self.drain { 0 } else { self.weight }
     }
-}
-
-/// `[service.health]` or `[service.backend.health]`: a check that every member runs.
-#[derive(Clone, Debug, PartialEq)]
-pub struct HealthSpec {
-    /// The kind of health check and its success criterion.
-    pub kind: HealthKind,
-    /// The address that is checked: default the VIP, and the backend's with method nat. For scripts the default is always the VIP.
-    pub target: CheckTarget,
-    /// The port that is checked: 1 to 65535, default the service's. Required if the protocol is not the service's,
-    /// and for a service with several ports. With method nat the default is 0, which stands for each backend's port:
-    /// see [`Self::port_of`].
-    pub port: u16,
-    /// Time between checks of one backend: 100 ms to 10 min, default 1 s; jittered by up to a tenth.
-    pub interval: Duration,
-    /// Time between checks after a result that differs from the backend's state: 100 ms to 10 min, default `interval`.
-    pub retry_interval: Duration,
-    /// The time limit of a check: 10 ms to 1 min, default the lesser of 1 s and the interval.
-    pub timeout: Duration,
-    /// The part of `timeout` in which a check's TCP connection must be established: 10 ms to `timeout`, default
-    /// `timeout`. It equals `timeout` for a check that opens no TCP connection.
-    pub connect_timeout: Duration,
-    /// Consecutive successful checks after which a backend is healthy again: 1 to 100, default 2.
-    pub rise: u32,
-    /// Consecutive failed checks after which a backend is unhealthy: 1 to 100, default 3.
-    pub fall: u32,
-    /// The treatment of an unhealthy backend's existing connections, default keep. New connections always go elsewhere.
-    pub on_failure: OnFailure,
-    /// Whether a backend that failed takes connections again by itself, default auto.
-    pub on_recovery: OnRecovery,
 }
 
 impl HealthSpec {
@@ -481,51 +314,6 @@ impl ServiceSpec {
             self.name,
             per_second / 100 * 100
         ))
-    }
-
-    /// Returns a service on one port, without backends and with the default of every other field.
-    pub fn new(name: String, socket: SocketAddr, protocol: Protocol, method: Method) -> Self {
-        Self {
-            name,
-            address: socket.ip(),
-            port: socket.port(),
-            last_port: socket.port(),
-            protocol,
-            method,
-            interface: None,
-            sites: Vec::new(),
-            gue_port: crate::GUE_PORT,
-            gateway: None,
-            site_gateways: BTreeMap::new(),
-            site_sources: BTreeMap::new(),
-            source: None,
-            direct_clients: Vec::new(),
-            affinity: None,
-            allowed_sources: Vec::new(),
-            denied_sources: Vec::new(),
-            previous: None,
-            is_stateless: false,
-            idle_timeout: defaults::idle_timeout(protocol),
-            linger: defaults::LINGER,
-            reset_linger: defaults::RESET_LINGER,
-            half_open_timeout: defaults::HALF_OPEN_TIMEOUT,
-            fragment: false,
-            local_percent: defaults::LOCAL_PERCENT,
-            all_down: AllDown::Use,
-            spares: Spares::All,
-            retries: None,
-            logs_connections: false,
-            eject_for: None,
-            affinity_timeout: None,
-            balance: Balance::Hash,
-            slow_start: None,
-            bgp: RouteAttributes::default(),
-            health: None,
-            role: None,
-            single_primary: false,
-            on_members: None,
-            backends: Vec::new(),
-        }
     }
 
     /// Returns the service's identity.

@@ -1,5 +1,6 @@
 //! The sections of the configuration other than the services.
 
+use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,17 +9,20 @@ use ipnet::IpNet;
 use phalanx_flow::{FlowSeed, MemberId};
 use phalanx_forwarder::ForwarderKind;
 use phalanx_membership::Timing;
+use serde::{Deserialize, Serialize};
 
 use crate::keys::ClusterKey;
+use crate::model::show;
 
 /// The `[member]` section: the settings of this member.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct MemberConfig {
     /// Identifies the member, and must be unique in the cluster. It is an input to the ranking, so a new id owns
     /// different flows.
     ///
     /// Value: 1 to 4294967294, or that number written as an IPv4 address in quotes. Default: the id in front of this
     /// member's seed; otherwise its IPv4 address read as a number, or a hash of its IPv6 address.
+    #[serde(serialize_with = "show::member_id")]
     pub id: MemberId,
     /// The name under which the member appears in output, and by which commands accept it. Members that share a name
     /// appear with their ids.
@@ -32,6 +36,7 @@ pub struct MemberConfig {
     /// the source address of its routes to the seeds.
     pub address: IpAddr,
     /// Not a setting: the address is the source of the routes to the seeds.
+    #[serde(skip)]
     pub has_routed_address: bool,
     /// The member's relative share of the flows. 0 makes it a director, which hands packets off and owns no flows
     /// unless all members have weight 0.
@@ -54,16 +59,19 @@ pub struct MemberConfig {
     ///
     /// Value: a list of up to 256 of `"ADDRESS"` or `"ADDRESS:PORT"`, each with an optional prefix `ID@`.
     /// Default: none.
+    #[serde(serialize_with = "show::texts")]
     pub seeds: Vec<Seed>,
     /// With `cluster.owner_site = "local"`: members of other sites, through which this site finds all others. It is
     /// enough that one site of two lists the other.
     ///
     /// Value: as for `seeds`. Default: none.
+    #[serde(serialize_with = "show::texts")]
     pub remote_seeds: Vec<Seed>,
     /// The kernel routing table in which the member keeps a route for each VIP that it can serve, for BIRD or FRR to
     /// advertise. Needs `/dev/net/tun`.
     ///
     /// Value: 1 to 4294967295, except 253 and 255. Default: none.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub route_table: Option<u32>,
     /// If true, the member advertises VIPs by ARP and NDP. For each VIP, one of the members with this setting answers.
     ///
@@ -74,6 +82,7 @@ pub struct MemberConfig {
     ///
     /// Value: 0, or 8 to 100000. Default: 15 while the member answers for at most ten IPv4 addresses, and otherwise no
     /// limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub arp_rate_limit: Option<u32>,
     /// If false, the member checks backends and forwards what reaches it, but advertises no VIP and no gateway. That
     /// serves for a dry start beside another load balancer.
@@ -85,6 +94,7 @@ pub struct MemberConfig {
     ///
     /// Value: a path, relative to the configuration file, or `""` to store nothing. Default: `$STATE_DIRECTORY`, which
     /// the package sets to `/var/lib/phalanx`.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub state_dir: Option<PathBuf>,
 }
 
@@ -97,8 +107,18 @@ pub struct Seed {
     pub address: SocketAddr,
 }
 
+impl fmt::Display for Seed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.id {
+            Some(id) => write!(f, "{id}@{}", self.address),
+            None => write!(f, "{}", self.address),
+        }
+    }
+}
+
 /// The values of `member.cache`: which of other members' flow records this member caches.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum CacheMode {
     /// Cache the flows that this member hands off, so that it can forward their later packets itself.
     #[default]
@@ -111,7 +131,7 @@ pub enum CacheMode {
 
 /// The `[cluster]` section. Fields marked as cluster-wide must be the same on every member. A joining member that
 /// differs is refused, and the error names the field.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct ClusterConfig {
     /// Separates clusters that share a network. Cluster-wide.
     ///
@@ -123,8 +143,10 @@ pub struct ClusterConfig {
     /// only during a rotation.
     ///
     /// Value: a path, relative to the configuration file.
+    #[serde(serialize_with = "show::path")]
     pub key_file: PathBuf,
     /// Not a setting: the keys in the key file, in order. The first one encrypts, and all are accepted for decryption.
+    #[serde(skip)]
     pub keys: Vec<ClusterKey>,
     /// The seed of the flow hash, as `phalanx keygen` prints it. Keep it secret: anyone who knows it can aim flows at
     /// one member. A guessable seed causes a warning, and changing it remaps every flow. Set one of the two fields;
@@ -132,6 +154,7 @@ pub struct ClusterConfig {
     ///
     /// Value: 32 hexadecimal digits, or the path of a file that holds them, relative to the configuration file.
     #[doc(alias = "hash_seed_file")]
+    #[serde(serialize_with = "show::hash_seed")]
     pub hash_seed: FlowSeed,
     /// How members and backends are ranked. `rendezvous` has 65,536 rows and even shares. The `crc8` variants are the
     /// example from the original design, with 256 rows and uneven shares: one of three equal members owns half of all
@@ -160,6 +183,7 @@ pub struct ClusterConfig {
     /// "too big" error. An MTU of 1,600 between members avoids both.
     ///
     /// Default: on once every member runs version 0.2 or later.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub handoff_fragment: Option<bool>,
     /// With `other`, the backup is the best-ranked member outside the owner's site, if there is one. Cluster-wide.
     ///
@@ -186,6 +210,7 @@ pub struct ClusterConfig {
     /// together form separate clusters and then merge.
     ///
     /// Default: `"2s"`.
+    #[serde(serialize_with = "show::duration")]
     pub bootstrap_wait: Duration,
     /// If false, flows have no backups, and a member's crash breaks connections. For comparison tests only.
     ///
@@ -200,11 +225,13 @@ pub struct ClusterConfig {
     /// CPU time. With `owner_site = "entry"` it is at least the one-way delay to the nearest other site, up to 50 ms.
     ///
     /// Default: `"50ms"`, or `"2ms"` with `owner_site = "entry"`.
+    #[serde(serialize_with = "show::duration")]
     pub replication_interval: Duration,
     /// A TCP connection on its hashed backend is replicated only if it lasts this long. Shorter ones then cost the daemons
     /// almost no CPU time, but a few connections can break if a crash is followed by a change of backends and another fault.
     ///
     /// Default: `"0s"`.
+    #[serde(serialize_with = "show::duration")]
     pub replicate_after: Duration,
     /// The rate limit for transfer tables, in records per second. A record is under 100 bytes. A lower rate uses less
     /// bandwidth, but leaves flows unprotected for longer.
@@ -218,7 +245,8 @@ pub struct ClusterConfig {
 }
 
 /// The values of `cluster.scoring`: the function that ranks the members for a flow.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum ScoringKind {
     /// Members are ranked by keyed SipHash-2-4, weighted logarithmically, in 65,536 rows.
     #[default]
@@ -249,7 +277,8 @@ impl ScoringKind {
 }
 
 /// The values of `cluster.profile`, which selects the gossip timers.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Profile {
     /// Round trips of a few milliseconds.
     #[default]
@@ -277,7 +306,8 @@ impl Profile {
 }
 
 /// The values of `cluster.backup_site`: the site in which a flow's backup is placed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum BackupSite {
     /// A flow's backup is its second-ranked member, at any site.
     #[default]
@@ -287,7 +317,8 @@ pub enum BackupSite {
 }
 
 /// The values of `cluster.owner_site`: the site in which a flow's owner is placed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum OwnerSite {
     /// A flow's owner is its best-ranked member, at any site.
     #[default]
@@ -300,7 +331,8 @@ pub enum OwnerSite {
 }
 
 /// The values of `cluster.replicate`, which controls the replication of flow records to their backups.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Replicate {
     /// At the client's first packet with ACK and without SYN, so that a SYN flood causes no replication traffic.
     #[default]
@@ -310,15 +342,17 @@ pub enum Replicate {
 }
 
 /// The `[forwarder]` section: the settings of the packet forwarder.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct ForwarderConfig {
     /// `rawsock` forwards in user space. `tc` forwards in the kernel, on any interface. `xdp` does so in the NIC's driver,
     /// and at tc where the driver cannot. `auto` is `tc` if that works when the member starts, and otherwise `rawsock`.
     /// `tc` and `xdp` need a program with the Cargo feature `xdp`.
     ///
     /// Default: `"rawsock"`.
+    #[serde(skip)]
     pub kind: ForwarderKind,
     /// Not a setting: true for `kind = "auto"`. `kind` is then raw sockets, until the daemon has started tc.
+    #[serde(skip)]
     pub is_auto: bool,
     /// The interfaces on which packets arrive. They must exist at start. If one is removed later, `/healthz` returns
     /// 503 until it is recreated under the same name.
@@ -352,10 +386,12 @@ pub struct ForwarderConfig {
     ///
     /// Value: a directory on a BPF file system, or `""` to pin nothing. Default: `/sys/fs/bpf/phalanx/NAME-ID`, with
     /// the cluster's name and the member's id.
+    #[serde(serialize_with = "show::pin_dir")]
     pub pin_dir: PinDir,
     /// tc and XDP only: a BPF object to load instead of the built-in one. `phalanx run --bpf-object` takes precedence.
     ///
     /// Value: a path. Default: none.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub bpf_object: Option<PathBuf>,
 }
 
@@ -379,7 +415,7 @@ pub enum PinDir {
 }
 
 /// The `[admin]` section: the settings of the admin API.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct AdminConfig {
     /// The TCP listener of the admin API, which is read-only without `token_file`. It must be a loopback address unless
     /// `token_file` or `allow_remote` is set.
@@ -395,6 +431,7 @@ pub struct AdminConfig {
     /// `/livez`, without TLS or tokens, so it may have any address.
     ///
     /// Value: `"ADDRESS:PORT"`. Default: none.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub health_listen: Option<SocketAddr>,
     /// Names that requests on loopback and on the socket may have as their `Host`, besides IP addresses, `localhost`
     /// and the machine's host name. Any port matches; there are no wildcards.
@@ -405,40 +442,46 @@ pub struct AdminConfig {
     /// gateway. No flag overrides it. An empty list allows none. It does not apply to services from files or Kubernetes.
     ///
     /// Value: a list of addresses and prefixes. Default: any address.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub allowed_vips: Option<Vec<IpNet>>,
     /// The Unix socket, which also accepts actions from any user who can open it. If the default socket cannot be
     /// created, the member logs that and continues. For any other path this is an error.
     ///
     /// Value: an absolute path, or `""` for no socket. Default: `"/run/phalanx/admin.sock"`.
+    #[serde(serialize_with = "show::or_empty")]
     pub socket: Option<PathBuf>,
     /// Not a setting: the files with which `listen` serves HTTPS instead of HTTP.
+    #[serde(flatten)]
     pub tls: Option<AdminTls>,
 }
 
 /// The files that secure the admin API's TCP listener. Relative paths are already resolved against the configuration
 /// file's directory.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct AdminTls {
     /// The certificate chain, as PEM, with which `listen` serves HTTPS. Needs `tls_key`. A reload reads the file again.
     ///
     /// Value: a path, relative to the configuration file. Default: none.
     #[doc(alias = "tls_cert")]
+    #[serde(rename = "tls_cert")]
     pub cert: PathBuf,
     /// The certificate's unencrypted private key, as PEM. Needs `tls_cert`. A reload reads the file again.
     ///
     /// Value: a path, relative to the configuration file. Default: none.
     #[doc(alias = "tls_key")]
+    #[serde(rename = "tls_key")]
     pub key: PathBuf,
     /// The tokens that `listen` requires, and with which it accepts actions. Needs `tls_cert` and `tls_key`. Each line
     /// has a name, `read-only` or `read-write`, and a secret of at least 16 characters; `#` starts a comment. A reload
     /// reads the file again.
     ///
     /// Value: a path, relative to the configuration file. Default: none.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub token_file: Option<PathBuf>,
 }
 
 /// The `[log]` section: the settings of the daemon's log.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct LogConfig {
     /// Plain text, or one JSON object per line.
     ///
@@ -454,7 +497,8 @@ pub struct LogConfig {
 }
 
 /// The values of `log.format`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum LogFormat {
     /// Log lines are human-readable text.
     #[default]

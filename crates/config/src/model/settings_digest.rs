@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 use std::hash::Hasher;
 
+use phalanx_flow::FlowSeed;
 use phalanx_membership::{Digest, SharedSettings};
 use siphasher::sip::SipHasher24;
 
@@ -43,7 +44,7 @@ impl ClusterDigests {
 pub(crate) fn must_match(config: &Config, services: &[ServiceSpec]) -> Vec<FieldDigest> {
     let cluster = &config.cluster;
     let rows = cluster.scoring.rows().to_string();
-    let seed = format!("{:016x}{:016x}", cluster.hash_seed.0[0], cluster.hash_seed.0[1]);
+    let seed = seed_text(&cluster.hash_seed);
     let sites = format!("entry {}", cluster.sites.join(" "));
     // This keeps the members of other sites out of a site's gossip pool.
     let own_site = format!("local {}", config.member.site);
@@ -70,6 +71,15 @@ pub(crate) fn must_match(config: &Config, services: &[ServiceSpec]) -> Vec<Field
     .into_iter()
     .map(|(name, value)| FieldDigest { name, digest: digest(name, value) })
     .collect()
+}
+
+/// Returns the digest of `cluster.hash_seed` in [`must_match`].
+pub(crate) fn seed_digest(seed: &FlowSeed) -> u64 {
+    digest("cluster.hash_seed", &seed_text(seed))
+}
+
+fn seed_text(seed: &FlowSeed) -> String {
+    format!("{:016x}{:016x}", seed.0[0], seed.0[1])
 }
 
 /// Returns [`ClusterDigests::shared`] without the digest of the backends, which takes by far the longest.
@@ -121,50 +131,8 @@ pub fn backends_digest(services: &[ServiceSpec]) -> u64 {
 
 /// Describes a service without its backends. The text is that of earlier releases unless the service has a
 /// [new feature](ServiceSpec::new_features) on which members must agree, so a member of release 0.2 cannot join a
-/// cluster that uses one.
+/// cluster that uses one. A new setting needs a part only if members must agree on it.
 fn service(service: &ServiceSpec) -> String {
-    // A new field fails to compile here. Add a part for it if members must agree on it.
-    let ServiceSpec {
-        name: _,
-        address: _,
-        port: _,
-        last_port: _,
-        protocol: _,
-        method: _,
-        interface: _,
-        sites: _,
-        gue_port: _,
-        gateway: _,
-        site_gateways: _,
-        site_sources: _,
-        source: _,
-        direct_clients: _,
-        affinity: _,
-        affinity_timeout: _,
-        balance: _,
-        slow_start: _,
-        allowed_sources: _,
-        denied_sources: _,
-        previous: _,
-        is_stateless: _,
-        idle_timeout: _,
-        linger: _,
-        reset_linger: _,
-        half_open_timeout: _,
-        fragment: _,
-        local_percent: _,
-        all_down: _,
-        spares: _,
-        retries: _,
-        logs_connections: _,
-        eject_for: _,
-        bgp: _,
-        health: _,
-        role: _,
-        single_primary: _,
-        on_members: _,
-        backends: _,
-    } = service;
     let sources = lines(service.allowed_sources.iter().map(ToString::to_string));
     let denied = lines(service.denied_sources.iter().map(ToString::to_string));
     let direct = lines(service.direct_clients.iter().map(ToString::to_string));

@@ -8,13 +8,12 @@ use data_encoding::HEXLOWER;
 use ipnet::IpNet;
 
 use crate::model::expected_response::range_text;
-use crate::model::notation::source_text;
+use crate::model::notation::{duration_text, source_text};
 use crate::model::service_spec::defaults;
 use crate::{
-    Active, Affinity, AllDown, BackendDefinition, BackendSource, BackendSpec, BytePattern, CheckProtocol,
-    CheckTarget, DEFAULT_WEIGHT, Exchange, ExpectedReply, GUE_PORT, HealthDefinition, HealthKind, HealthSpec,
-    OnFailure, OnMove, OnRecovery, Payload, Priority, Protocol, RecordType, ReplyLength, ServiceDefinition,
-    ServicePorts, ServiceSpec, StatusList, StatusRange, Statuses,
+    Active, Affinity, BackendDefinition, BackendSource, BackendSpec, BytePattern, CheckProtocol, CheckTarget,
+    Exchange, ExpectedReply, HealthDefinition, HealthKind, HealthSpec, OnMove, Payload, Priority, Protocol,
+    RecordType, ReplyLength, ServiceDefinition, ServicePorts, ServiceSpec, StatusList, StatusRange, Statuses,
 };
 
 impl ServiceSpec {
@@ -27,11 +26,6 @@ impl ServiceSpec {
     pub(crate) fn effective_definition(&self) -> ServiceDefinition {
         Defaults::Written.service(self)
     }
-}
-
-/// Formats a duration as it is written in the configuration file.
-pub(crate) fn duration_text(time: Duration) -> String {
-    humantime::format_duration(time).to_string().replace(' ', "")
 }
 
 fn prefix_list(prefixes: &[IpNet]) -> Option<Vec<String>> {
@@ -54,45 +48,42 @@ fn status_list(statuses: &Statuses) -> StatusList {
 
 /// Whether a definition has the fields whose value is the default.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Defaults {
+pub(crate) enum Defaults {
     Omitted,
     Written,
 }
 
 impl Defaults {
-    fn field<T: PartialEq>(self, value: T, default: T) -> Option<T> {
+    /// Returns `value` if the definition has the field.
+    pub(crate) fn field<T: PartialEq>(self, value: T, default: T) -> Option<T> {
         (self == Self::Written || value != default).then_some(value)
-    }
-
-    fn duration(self, value: Duration, default: Duration) -> Option<String> {
-        self.field(value, default).map(duration_text)
     }
 
     fn service(self, service: &ServiceSpec) -> ServiceDefinition {
         let on_members = service.on_members.as_ref();
+        let ports = match service.ports().len() {
+            1 => ServicePorts::One(service.port),
+            _ => ServicePorts::Several(service.ports_text()),
+        };
+        let mut plain = ServiceDefinition::new(service.address, ports, service.method.into());
+        service.write_plain_settings(&mut plain, self);
         ServiceDefinition {
             name: Some(service.name.clone()),
-            address: service.address,
-            port: match service.ports().len() {
-                1 => ServicePorts::One(service.port),
-                _ => ServicePorts::Several(service.ports_text()),
-            },
             protocol: self.field(service.protocol, Protocol::default()),
-            method: service.method.into(),
             backends: on_members.map(|_| BackendSource::Members),
             active: on_members.and_then(|own| self.field(own.active, Active::default())),
             priority: on_members.and_then(|own| self.field(own.priority.clone(), Priority::default())),
             preempt: on_members.and_then(|own| self.field(own.preempt, true)),
             group: on_members.and_then(|own| own.group.clone()),
-            takeover_delay: on_members.and_then(|own| self.duration(own.takeover_delay, Duration::ZERO)),
+            takeover_delay: on_members
+                .and_then(|own| self.field(own.takeover_delay, Duration::ZERO))
+                .map(duration_text),
             // Also written beside `single_primary`, for clients that know only this field.
             primary_only: self.field(service.is_primary_only(), false),
-            single_primary: self.field(service.single_primary, false),
             replicas_only: self.field(service.role == Some(crate::DatabaseRole::Replica), false),
             on_move: on_members.and_then(|own| self.field(own.on_move, OnMove::Keep)),
-            interface: service.interface.clone(),
             sites: if service.has_site_addresses() { Vec::new() } else { service.sites.clone() },
-            gue_port: self.field(service.gue_port, GUE_PORT).filter(|_| service.uses_gue()),
+            gue_port: plain.gue_port.filter(|_| service.uses_gue()),
             gateway: service.gateway.filter(|_| service.site_gateways.is_empty()),
             site_gateways: service
                 .site_gateways
@@ -114,9 +105,6 @@ impl Defaults {
             affinity_prefix: service
                 .affinity
                 .and_then(|prefix| self.field(prefix, defaults::affinity_prefix(service.address))),
-            affinity_timeout: service.affinity_timeout.map(duration_text),
-            balance: self.field(service.balance, crate::Balance::Hash),
-            slow_start: service.slow_start.map(duration_text),
             allowed_sources: prefix_list(&service.allowed_sources),
             denied_sources: prefix_list(&service.denied_sources),
             stateless: self.field(service.is_stateless, false).filter(|_| service.protocol == Protocol::Udp),
@@ -125,23 +113,15 @@ impl Defaults {
                 .previous
                 .and_then(|previous| self.field(previous.method, defaults::PREVIOUS_METHOD))
                 .map(Into::into),
-            idle_timeout: self.duration(service.idle_timeout, defaults::idle_timeout(service.protocol)),
-            linger: self.duration(service.linger, defaults::LINGER),
-            reset_linger: self.duration(service.reset_linger, defaults::RESET_LINGER),
-            half_open_timeout: self.duration(service.half_open_timeout, defaults::HALF_OPEN_TIMEOUT),
-            fragment: self.field(service.fragment, false),
-            local_percent: self.field(service.local_percent, defaults::LOCAL_PERCENT),
-            all_down: self.field(service.all_down, AllDown::default()),
-            spares: self.field(service.spares, crate::Spares::All),
             retries: service
                 .sources()
                 .next()
                 .and(self.field(service.retries_in_force(), service.default_retries())),
             log_connections: self.field(service.logs_connections, false),
-            eject_for: service.eject_for.map(duration_text),
             bgp: (!service.bgp.is_empty()).then(|| service.bgp.clone()),
             health: service.health.as_ref().map(|health| self.health(health, service)),
             backend: service.listed_backends().iter().map(|backend| self.backend(backend, service)).collect(),
+            ..plain
         }
     }
 
@@ -153,23 +133,16 @@ impl Defaults {
             .is_some_and(|protocol| protocol != service.protocol || service.ports().len() > 1);
         let default_port = defaults::check_port(is_nat, service.port);
         let port = if needs_port { Some(health.port) } else { self.field(health.port, default_port) };
-        let common = HealthDefinition {
-            kind: CheckProtocol::Tcp,
+        let mut common = HealthDefinition {
             target: self.field(health.target, defaults::check_target(is_nat)),
             // Port 0 is a default that cannot be written.
             port: port.filter(|port| *port != 0),
-            interval: self.duration(health.interval, defaults::CHECK_INTERVAL),
-            retry_interval: self.duration(health.retry_interval, health.interval),
-            timeout: self.duration(health.timeout, defaults::check_timeout(health.interval)),
-            connect_timeout: self
-                .duration(health.connect_timeout, health.timeout)
-                .filter(|_| health.kind.protocol() == Some(Protocol::Tcp)),
-            rise: self.field(health.rise, defaults::RISE),
-            fall: self.field(health.fall, defaults::FALL),
-            on_failure: self.field(health.on_failure, OnFailure::default()),
-            on_recovery: self.field(health.on_recovery, OnRecovery::default()),
             ..HealthDefinition::default()
         };
+        health.write_plain_settings(&mut common, self);
+        if health.kind.protocol() != Some(Protocol::Tcp) {
+            common.connect_timeout = None;
+        }
         // With another target, the default differs between the backends.
         let default_host = (self == Self::Written && health.uses_vip())
             .then(|| SocketAddr::new(service.address, health.port).to_string());
@@ -248,15 +221,13 @@ impl Defaults {
     }
 
     fn backend(self, backend: &BackendSpec, service: &ServiceSpec) -> BackendDefinition {
-        BackendDefinition {
+        let mut definition = BackendDefinition {
             address: Some(backend.address),
             port: backend.port.and_then(|port| self.field(port, service.port)),
-            name: self.field(backend.name.as_str(), "").map(str::to_owned),
-            weight: self.field(backend.weight, DEFAULT_WEIGHT),
-            drain: self.field(backend.drain, false),
-            spare: self.field(backend.spare, false),
-            site: self.field(backend.site.as_str(), "").map(str::to_owned),
             health: backend.health.as_deref().map(|health| self.health(health, service)),
-        }
+            ..BackendDefinition::default()
+        };
+        backend.write_plain_settings(&mut definition, self);
+        definition
     }
 }

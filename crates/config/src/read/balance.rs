@@ -1,27 +1,17 @@
-//! Reads the settings that spread a service's load: `balance`, `slow_start` and `affinity_timeout`.
+//! Checks the settings that spread a service's load: `balance`, `slow_start` and `affinity_timeout`.
 
-use crate::error::ConfigErrorKind as Kind;
 use crate::syntax::toml_reader::Section;
-use crate::syntax::values::{self, HOUR, SECOND};
-use crate::{Balance, MAX_AFFINITY_TIMEOUT, Protocol, ServiceSpec};
+use crate::{Balance, Protocol, ServiceSpec};
 
-/// Adds the settings to `service`, which has all others, and rejects those that cannot work with them.
-pub(super) fn read(section: &mut Section<'_, '_>, service: &mut ServiceSpec) {
-    let choices = [("hash", Balance::Hash), ("least_connections", Balance::LeastConnections)];
-    let balance = section.take("balance", |value| values::choice(value, &choices));
-    let slow_start = section.take("slow_start", |value| values::duration(value, SECOND..=HOUR));
-    let timeout =
-        section.take("affinity_timeout", |value| values::duration(value, SECOND..=MAX_AFFINITY_TIMEOUT));
-    service.balance = balance.as_ref().map(|at| at.value).unwrap_or_default();
-    service.slow_start = slow_start.as_ref().map(|at| at.value);
-    service.affinity_timeout = timeout.as_ref().map(|at| at.value);
-    for (key, line, conflict) in [
-        ("balance", balance.map(|at| at.line), of_balance(service)),
-        ("slow_start", slow_start.map(|at| at.line), of_slow_start(service)),
-        ("affinity_timeout", timeout.map(|at| at.line), of_affinity_timeout(service)),
+/// Rejects the settings that cannot work with the service's others.
+pub(super) fn check(section: &mut Section<'_, '_>, service: &ServiceSpec) {
+    for (key, conflict) in [
+        ("balance", of_balance(service)),
+        ("slow_start", of_slow_start(service)),
+        ("affinity_timeout", of_affinity_timeout(service)),
     ] {
-        if let Some((line, conflict)) = line.zip(conflict) {
-            section.fail(line, key, Kind::Conflict, conflict);
+        if let Some(message) = conflict {
+            section.conflict(key, message);
         }
     }
 }

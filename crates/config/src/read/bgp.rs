@@ -11,11 +11,11 @@ use crate::lookalike_characters::shown;
 use crate::read::kubernetes::{label_requirement, values_of};
 use crate::read::vip_interface;
 use crate::syntax::file;
+use crate::syntax::keywords::keyword;
 use crate::syntax::toml_reader::{Section, Source};
 use crate::syntax::values::{self, HOUR, INVALID_ADDRESS, MS, Read, SECOND};
 use crate::{
-    BGP_PORT, BgpConfig, BgpPeer, BgpRole, Community, Password, PeerAddress, PeerAsn, RouteAttributes,
-    ServiceSpec,
+    BGP_PORT, BgpConfig, BgpPeer, Community, Password, PeerAddress, PeerAsn, RouteAttributes, ServiceSpec,
 };
 
 /// The most peers in a file: two routers for each of many racks.
@@ -26,9 +26,6 @@ const MAX_COMMUNITIES: usize = 25;
 const MAX_PREPEND: u32 = 10;
 /// `TCP_MD5SIG_MAXKEYLEN` in include/uapi/linux/tcp.h.
 const MAX_PASSWORD: usize = 80;
-
-const ROLES: [(&str, BgpRole); 3] =
-    [("customer", BgpRole::Customer), ("peer", BgpRole::Peer), ("rs_client", BgpRole::RsClient)];
 
 /// What the peers are checked against.
 #[derive(Clone, Copy)]
@@ -211,7 +208,7 @@ fn peer(section: &mut Section<'_, '_>, context: Context<'_>) -> BgpPeer {
         ttl_security: section
             .take("ttl_security", |value| values::integer(value, 1..=254))
             .map(|at| at.value as u8),
-        role: section.take("role", |value| values::choice(value, &ROLES)).map(|at| at.value),
+        role: section.take("role", keyword).map(|at| at.value),
         hold_time: section.duration("hold_time", 3 * SECOND..=HOUR, 30 * SECOND).value,
         bfd: section.boolean("bfd", false),
         bfd_interval: section.duration("bfd_interval", 50 * MS..=10 * SECOND, 200 * MS).value,

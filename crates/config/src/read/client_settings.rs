@@ -11,15 +11,14 @@ use crate::error::ConfigErrorKind as Kind;
 use crate::lookalike_characters::shown;
 use crate::model::notation::source_text;
 use crate::model::service_spec::defaults;
+use crate::syntax::keywords::keyword;
 use crate::syntax::toml_reader::Section;
 use crate::syntax::values::{self, INVALID_ADDRESS, Read};
 use crate::{Affinity, method_name};
 
 /// Reads `affinity` and `affinity_prefix`. Returns the prefix length if the service has affinity.
 pub(crate) fn affinity(section: &mut Section<'_, '_>, vip: IpAddr) -> Option<u8> {
-    let affinity = section.take_or("affinity", Affinity::None, |value| {
-        values::choice(value, &[("none", Affinity::None), ("client", Affinity::Client)])
-    });
+    let affinity = section.take_or("affinity", Affinity::None, keyword);
     let longest = if vip == INVALID_ADDRESS { 128 } else { defaults::affinity_prefix(vip) };
     let prefix = section.take("affinity_prefix", |value| prefix_length(value, longest));
     if let (Some(prefix), Some(Affinity::None)) = (&prefix, affinity) {

@@ -22,10 +22,10 @@ pub(crate) fn name(value: &DeValue<'_>) -> Read<String> {
     Ok(text.to_owned())
 }
 
-/// Reads `single_primary`. `service` must have its check and `on_members`.
-pub(crate) fn single_primary(section: &mut Section<'_, '_>, service: &ServiceSpec) -> bool {
+/// Checks `single_primary` against the service's other settings.
+pub(crate) fn check_single_primary(section: &mut Section<'_, '_>, service: &ServiceSpec) {
     const KEY: &str = "single_primary";
-    let Some(At { value: true, line }) = section.take(KEY, values::boolean) else { return false };
+    let Some(line) = section.skip(KEY).filter(|_| service.single_primary) else { return };
     if service.protocol == Protocol::Udp {
         let message = "applies only with protocol = \"tcp\", because it works by ignoring SYNs: write primary_only instead";
         section.fail(line, KEY, Kind::Conflict, message);
@@ -50,7 +50,6 @@ pub(crate) fn single_primary(section: &mut Section<'_, '_>, service: &ServiceSpe
             use a check that only the primary passes";
         section.warn(line, KEY, message);
     }
-    true
 }
 
 /// Reads `primary_only` and `replicas_only`. `service` must have its checks and `single_primary`.

@@ -26,9 +26,8 @@ use crate::syntax::toml_reader::{At, Findings, Section, Source};
 use crate::syntax::values;
 use crate::syntax::values::{MINUTE, MS, SECOND};
 use crate::{
-    BackupSite, ClusterConfig, Config, ForwarderConfig, ForwarderKind, GOSSIP_PORT, HANDOFF_PORT,
-    KubernetesConfig, LogConfig, LogFormat, Network, OwnerSite, PinDir, Profile, Replicate, ScoringKind,
-    TRANSFER_PORT,
+    ClusterConfig, Config, ForwarderConfig, ForwarderKind, GOSSIP_PORT, HANDOFF_PORT, KubernetesConfig,
+    LogConfig, Network, OwnerSite, PinDir, ScoringKind, TRANSFER_PORT,
 };
 
 /// All valid fields and sections, as `section.field`. They are collected by reading a document that has every section.
@@ -249,14 +248,7 @@ fn cluster(section: &mut Section<'_, '_>, file: &Path, environment: &dyn Environ
         }
     }
     let (key_file, keys) = key_file.map(|at| at.value).unwrap_or_default();
-    let scoring = section.choice(
-        "scoring",
-        &[
-            ("rendezvous", ScoringKind::Rendezvous),
-            ("crc8-highest", ScoringKind::Crc8Highest),
-            ("crc8-lowest", ScoringKind::Crc8Lowest),
-        ],
-    );
+    let scoring = section.keyword("scoring");
     let (owner_site, sites) = sites(section, scoring);
     // A route can move to another site during a handshake, so records must not wait there.
     let replication_interval = if owner_site == OwnerSite::Entry { 2 * MS } else { 50 * MS };
@@ -266,19 +258,18 @@ fn cluster(section: &mut Section<'_, '_>, file: &Path, environment: &dyn Environ
         keys,
         hash_seed,
         scoring,
-        profile: section.choice("profile", &[("lan", Profile::Lan), ("wan", Profile::Wan)]),
+        profile: section.keyword("profile"),
         gossip_port: gossip.value,
         transfer_port: transfer.value,
         handoff_port: handoff.value,
         handoff_fragment: section.optional_boolean("handoff_fragment"),
-        backup_site: section.choice("backup_site", &[("any", BackupSite::Any), ("other", BackupSite::Other)]),
+        backup_site: section.keyword("backup_site"),
         owner_site,
         sites,
         backups: section.integer("backups", 1..=2, 1),
         bootstrap_wait: section.duration("bootstrap_wait", 100 * MS..=10 * MINUTE, 2 * SECOND).value,
         replication: section.boolean("replication", true),
-        replicate: section
-            .choice("replicate", &[("established", Replicate::Established), ("syn", Replicate::Syn)]),
+        replicate: section.keyword("replicate"),
         replication_interval: section
             .duration("replication_interval", 2 * MS..=100 * MS, replication_interval)
             .value,
@@ -295,10 +286,7 @@ const MAX_SITES: usize = 15;
 
 /// Reads the settings `cluster.owner_site` and `cluster.sites`.
 fn sites(section: &mut Section<'_, '_>, scoring: ScoringKind) -> (OwnerSite, Vec<String>) {
-    let owner_site = section.choice(
-        "owner_site",
-        &[("any", OwnerSite::Any), ("entry", OwnerSite::Entry), ("local", OwnerSite::Local)],
-    );
+    let owner_site = section.keyword("owner_site");
     let mut names: Vec<String> = Vec::new();
     let listed = section.short_list("sites", |name| {
         let wrong = || format!("expected names of {}, not \"{}\"", values::NAME, shown(name));
@@ -457,7 +445,7 @@ fn path(section: &mut Section<'_, '_>, field: &'static str) -> Option<PathBuf> {
 }
 
 fn log(section: &mut Section<'_, '_>) -> LogConfig {
-    let format = section.choice("format", &[("text", LogFormat::Text), ("json", LogFormat::Json)]);
+    let format = section.keyword("format");
     let level = section.take("level", |value| {
         let text = values::string(value)?;
         Levels::parse(text).map_err(|near| {

@@ -1,8 +1,5 @@
 //! Reads `[service.health]` and `[service.backend.health]`.
 
-use std::ops::RangeInclusive;
-use std::time::Duration;
-
 use phalanx_flow::Method;
 use toml::de::DeValue;
 
@@ -13,14 +10,14 @@ use crate::model::definition::CheckProtocol::{
 };
 use crate::model::server_name::server_name;
 use crate::model::service_spec::defaults;
-use crate::model::to_definition::duration_text;
 use crate::read::service_fields::Parent;
 use crate::read::{database_check, dns_check, exchange_check, http_check, response_check, script_check};
+use crate::syntax::keywords::keyword;
 use crate::syntax::toml_reader::{At, Section};
-use crate::syntax::values::{self, MINUTE, MS, Read};
+use crate::syntax::values::{self, Read};
 use crate::{
     CheckTarget, DnsQuery, Exchange, ExpectedReply, ExpectedResponse, HealthKind, HealthSpec, HttpMethod,
-    OnFailure, OnRecovery, Payload, Protocol,
+    Payload, Protocol, duration_text,
 };
 
 const KINDS: &[(&str, CheckProtocol)] = &[
@@ -34,9 +31,6 @@ const KINDS: &[(&str, CheckProtocol)] = &[
     ("postgres", Postgres),
     ("script", Script),
 ];
-
-/// The valid values of `timeout` and `connect_timeout`.
-const TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(10)..=MINUTE;
 
 /// Reads the `health` subsection of a service or a backend, if there is one.
 pub(crate) fn read(
@@ -72,10 +66,7 @@ pub(crate) fn read(
     let is_nat = service.method.is_some_and(Method::translates);
     let port = port.unwrap_or(defaults::check_port(is_nat, *service.ports.start()));
     let mut fields = KindFields { section: &mut section, kind };
-    let target =
-        fields.take("target", &[Tcp, Udp, Http, Https, Grpc, Dns, Mysql, Postgres, Script], |value| {
-            values::choice(value, &[("vip", CheckTarget::Vip), ("backend", CheckTarget::Backend)])
-        });
+    let target = fields.section.take("target", keyword::<CheckTarget>);
     let default_target = defaults::check_target(is_nat && fields.line_if(&[Script]).is_none());
     if let Some(At { value: CheckTarget::Vip, line }) = target.as_ref().filter(|_| is_nat) {
         let message = format!(
@@ -95,50 +86,31 @@ pub(crate) fn read(
         fields.dns(service.protocol),
         fields.script(service.name, user, host),
     ];
-    let interval = section.duration("interval", 100 * MS..=10 * MINUTE, defaults::CHECK_INTERVAL);
-    let timeout = section.take("timeout", |value| values::duration(value, TIMEOUTS)).map(|at| at.value);
-    let has_invalid_timeout = timeout.is_none() && section.skip("timeout").is_some();
-    let timeout = timeout.unwrap_or_else(|| defaults::check_timeout(interval.value));
-    let kind = kinds.into_iter().flatten().next().unwrap_or(HealthKind::Tcp);
-    let connect_timeout = connect_timeout(&mut section, &kind, (!has_invalid_timeout).then_some(timeout));
     let health = HealthSpec {
-        kind,
+        kind: kinds.into_iter().flatten().next().unwrap_or(HealthKind::Tcp),
         target: target.map_or(default_target, |at| at.value),
         port,
-        interval: interval.value,
-        retry_interval: section.duration("retry_interval", 100 * MS..=10 * MINUTE, interval.value).value,
-        timeout,
-        connect_timeout: connect_timeout.unwrap_or(timeout),
-        rise: section.integer("rise", 1..=100, defaults::RISE),
-        fall: section.integer("fall", 1..=100, defaults::FALL),
-        on_failure: section.choice("on_failure", &[("keep", OnFailure::Keep), ("reset", OnFailure::Reset)]),
-        on_recovery: section
-            .choice("on_recovery", &[("auto", OnRecovery::Auto), ("manual", OnRecovery::Manual)]),
-    };
+        ..HealthSpec::blank()
+    }
+    .with_plain_settings(&mut section);
+    check_conflicts(&mut section, &health);
     section.finish();
     Some(health)
 }
 
-/// Reads `connect_timeout`. `timeout` is `None` if that field is invalid, so that it causes only one error.
-fn connect_timeout(
-    section: &mut Section<'_, '_>,
-    kind: &HealthKind,
-    timeout: Option<Duration>,
-) -> Option<Duration> {
-    const KEY: &str = "connect_timeout";
-    let At { value, line } = section.take(KEY, |value| values::duration(value, TIMEOUTS))?;
-    if kind.protocol() != Some(Protocol::Tcp) {
+/// Rejects plain settings that do not fit the check's others.
+fn check_conflicts(section: &mut Section<'_, '_>, health: &HealthSpec) {
+    if health.kind.protocol() != Some(Protocol::Tcp) {
         let message =
             "this check opens no TCP connection: remove the field, and limit the whole check with timeout";
-        section.fail(line, KEY, Kind::Conflict, message);
-    } else if let Some(timeout) = timeout.filter(|timeout| value > *timeout) {
+        section.conflict("connect_timeout", message);
+    } else if health.connect_timeout > health.timeout && !section.is_invalid("timeout") {
         let message = format!(
             "exceeds timeout, which is {} and includes connecting: lower this field, or raise timeout",
-            duration_text(timeout)
+            duration_text(health.timeout)
         );
-        section.fail(line, KEY, Kind::Conflict, message);
+        section.conflict("connect_timeout", message);
     }
-    Some(value)
 }
 
 /// Reads the fields that apply only to some kinds. A kind's method returns `None` if the check is of another kind.
@@ -299,8 +271,7 @@ impl<'a, 'i> KindFields<'_, 'a, 'i> {
 
     fn http(&mut self, port: u16, host: Option<&At<String>>) -> Option<HealthKind> {
         const HTTP: &[CheckProtocol] = &[Http, Https];
-        let methods = HttpMethod::ALL.map(|method| (method.as_str(), method));
-        let method = self.take("method", HTTP, |value| values::choice(value, &methods));
+        let method = self.take("method", HTTP, keyword::<HttpMethod>);
         let path = self.take("path", HTTP, http_check::path);
         let statuses = self.take("expect_status", HTTP, response_check::statuses);
         let text = self.take("expect_body", HTTP, response_check::text);

@@ -8,7 +8,6 @@ use phalanx_flow::Method;
 use toml::de::DeValue;
 
 use crate::Environment;
-use crate::PoolAdvertising;
 use crate::error::ConfigErrorKind as Kind;
 use crate::lookalike_characters::shown;
 use crate::syntax::toml_reader::{At, MAX_SHORT_LIST, Section};
@@ -144,14 +143,7 @@ fn pools(kubernetes: &mut Section<'_, '_>) -> Vec<AddressPool> {
             nodes: names(&mut section, "nodes", "the name of a Node", is_subdomain),
             node_selector: values_of(section.short_list("node_selector", label_requirement)),
             interfaces: names(&mut section, "interfaces", "the name of an interface", is_interface),
-            advertise: section.choice(
-                "advertise",
-                &[
-                    ("all", PoolAdvertising::All),
-                    ("arp", PoolAdvertising::Arp),
-                    ("bgp", PoolAdvertising::Bgp),
-                ],
-            ),
+            advertise: section.keyword("advertise"),
             peers: values_of(section.short_list("peers", |peer| {
                 Ok(peer.parse::<IpAddr>().map_or_else(|_| peer.to_owned(), |address| address.to_string()))
             })),

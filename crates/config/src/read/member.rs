@@ -16,7 +16,7 @@ use crate::read::purpose::Purpose;
 use crate::syntax::toml_reader::{At, Section};
 use crate::syntax::url;
 use crate::syntax::values::{self, INVALID_ADDRESS};
-use crate::{CacheMode, DEFAULT_WEIGHT, Environment, MAX_SEEDS, MAX_WEIGHT, MemberConfig, Seed, id_of};
+use crate::{DEFAULT_WEIGHT, Environment, MAX_SEEDS, MAX_WEIGHT, MemberConfig, Seed, id_of};
 
 /// Details of `[member]` that later sections are checked against.
 pub(crate) struct MemberContext<'a> {
@@ -36,10 +36,7 @@ pub(crate) fn member<'a>(
     let (defaults, line) = (node.defaults(), section.line());
     let site =
         section.take("site", values::site).or_else(|| Some(At { value: defaults?.site.clone(), line }));
-    let cache = section.choice(
-        "cache",
-        &[("learned", CacheMode::Learned), ("off", CacheMode::Off), ("all", CacheMode::All)],
-    );
+    let cache = section.keyword("cache");
     let seeds = section.short_list("seeds", |text| seed(text, gossip_port)).unwrap_or_else(|| {
         let seed = |address: &IpAddr| Seed { id: None, address: SocketAddr::new(*address, gossip_port) };
         defaults

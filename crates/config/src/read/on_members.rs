@@ -9,7 +9,7 @@ use toml::de::DeValue;
 use crate::error::ConfigErrorKind as Kind;
 use crate::syntax::toml_reader::Section;
 use crate::syntax::values::{self, MINUTE, Read};
-use crate::{Active, GUE_PORT, OnMembers, OnMove, Priority, ServiceSpec, method_name, shown};
+use crate::{Active, GUE_PORT, OnMembers, Priority, ServiceSpec, method_name, shown};
 
 /// The advice for a backend that is added to a service on the members.
 pub(crate) const TAKES_NO_BACKENDS: &str =
@@ -30,14 +30,14 @@ pub(crate) fn read(section: &mut Section<'_, '_>) -> Option<OnMembers> {
     });
     let defaults = OnMembers::default();
     let settings = OnMembers {
-        active: section.choice("active", &[("all", Active::All), ("one", Active::One)]),
+        active: section.keyword("active"),
         priority: section.take("priority", priority).map_or(defaults.priority, |at| at.value),
         preempt: section.boolean("preempt", defaults.preempt),
         group: section.take("group", values::name).map(|at| at.value),
         takeover_delay: section
             .duration("takeover_delay", Duration::ZERO..=30 * MINUTE, Duration::ZERO)
             .value,
-        on_move: section.choice("on_move", &[("keep", OnMove::Keep), ("reset", OnMove::Reset)]),
+        on_move: section.keyword("on_move"),
     };
     if section.skip("backends").is_none() {
         for key in ["active", "priority", "preempt", "group", "takeover_delay", "on_move"] {

@@ -1,6 +1,5 @@
 //! Reads the services and their backends.
 
-use std::collections::BTreeMap;
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -9,9 +8,7 @@ use phalanx_flow::Method;
 use phalanx_forwarder::BackendKey;
 use toml::de::DeValue;
 
-use crate::model::service_spec::defaults;
 use crate::read::service_rules::{self, Identities, Lines};
-use crate::read::vip_interface;
 use crate::read::{client_settings, database_check, gateway, health_check, on_members, takeover};
 use crate::syntax::{keepalived_terms, port_range};
 
@@ -19,11 +16,8 @@ use crate::error::ConfigErrorKind as Kind;
 use crate::host::checks::HostChecks;
 use crate::read::service_fields::{DSR_METHODS, INVALID_PORTS, Parent};
 use crate::syntax::toml_reader::{At, Section};
-use crate::syntax::values::{self, HOUR, INVALID_ADDRESS, MINUTE, MS, SECOND};
-use crate::{
-    AllDown, BackendSpec, Balance, DEFAULT_WEIGHT, GUE_PORT, MAX_SERVICES, MAX_WEIGHT, Protocol, ServiceSpec,
-    Spares, method_name,
-};
+use crate::syntax::values::{self, INVALID_ADDRESS};
+use crate::{AllDown, BackendSpec, MAX_SERVICES, Protocol, ServiceSpec, method_name};
 
 /// Reads the `[[service]]` sections of a document, and checks them against each other.
 pub(crate) fn services(root: &mut Section<'_, '_>, host: &HostChecks<'_>) -> Vec<ServiceSpec> {
@@ -59,7 +53,7 @@ pub(crate) fn service(
     }
     let address = address.map_or(INVALID_ADDRESS, |at| at.value);
     let ports = section.require("port", "80", port_range::read);
-    let protocol = section.choice("protocol", &[("tcp", Protocol::Tcp), ("udp", Protocol::Udp)]);
+    let protocol = section.keyword("protocol");
     let on_members = on_members::read(section);
     let has_default_method = on_members.is_some() && section.skip("method").is_none();
     let method = if has_default_method { Some(Method::L2) } else { method(section, ports.as_ref()) };
@@ -67,50 +61,6 @@ pub(crate) fn service(
     let gateway = gateway::read(section, address, method, host);
     let gateways: Vec<IpAddr> = gateway.values().collect();
     let previous = takeover::read(section, (address, protocol), &gateways, host);
-    let gue_port = section.take("gue_port", values::port);
-    if let (Some(at), Some(method)) = (&gue_port, method)
-        && method != Method::Gue
-        && previous.is_none_or(|previous| previous.method != Method::Gue)
-    {
-        let message =
-            format!("applies only with method = \"gue\", not \"{}\": remove it", method_name(method));
-        section.fail(at.line, "gue_port", Kind::Conflict, message);
-    }
-    let idle = section.duration("idle_timeout", SECOND..=7 * 24 * HOUR, defaults::idle_timeout(protocol));
-    let linger = section.duration("linger", SECOND..=HOUR, defaults::LINGER);
-    let reset_linger = section.duration("reset_linger", 100 * MS..=10 * MINUTE, defaults::RESET_LINGER);
-    let half_open = section.duration("half_open_timeout", SECOND..=5 * MINUTE, defaults::HALF_OPEN_TIMEOUT);
-    let fragment = section.boolean("fragment", false);
-    let local_percent = section.integer("local_percent", 1..=100, defaults::LOCAL_PERCENT);
-    let all_down = section.take("all_down", |value| {
-        values::choice(
-            value,
-            &[("use", AllDown::Use), ("withdraw", AllDown::Withdraw), ("refuse", AllDown::Refuse)],
-        )
-    });
-    let eject_for = section.take("eject_for", |value| values::duration(value, 5 * SECOND..=HOUR));
-    if let Some(at) = eject_for.as_ref().filter(|_| protocol == Protocol::Udp) {
-        let message = "applies only with protocol = \"tcp\", because UDP has no handshake: remove it";
-        section.fail(at.line, "eject_for", Kind::Conflict, message);
-    }
-    let is_stateless = section.take("stateless", values::boolean);
-    let logs_connections = section.take("log_connections", values::boolean).filter(|at| at.value);
-    if let Some(at) = &logs_connections
-        && is_stateless.as_ref().is_some_and(|at| at.value)
-    {
-        section.fail(
-            at.line,
-            "log_connections",
-            Kind::Conflict,
-            "a stateless service has no connections: remove this or stateless",
-        );
-    }
-    if let Some(at) = is_stateless.as_ref().filter(|at| at.value && protocol == Protocol::Tcp) {
-        let message =
-            "applies only with protocol = \"udp\", because a TCP connection must keep its backend: remove it";
-        section.fail(at.line, "stateless", Kind::Conflict, message);
-    }
-
     let sites = super::service_sites::read(section);
     let parent = Parent {
         sites: &sites,
@@ -122,52 +72,34 @@ pub(crate) fn service(
         gateways,
         previous: previous.map(|previous| previous.address),
     };
-    let health = health_check::read(section, &parent, host);
-    let backends = backends(section, &parent, host, lines);
     let mut service = ServiceSpec {
-        name,
+        name: name.clone(),
         address,
         port: *ports.start(),
         last_port: *ports.end(),
         protocol,
         method: method.unwrap_or(Method::IpIp),
-        interface: section.take("interface", vip_interface::name).map(|at| at.value),
-        sites,
-        gue_port: gue_port.map_or(GUE_PORT, |at| at.value),
+        sites: sites.clone(),
         gateway: gateway.one,
         site_gateways: gateway.sites,
-        source: None,
-        site_sources: BTreeMap::new(),
+        previous,
+        is_stateless: section.boolean("stateless", false),
+        logs_connections: section.boolean("log_connections", false),
+        health: health_check::read(section, &parent, host),
+        backends: backends(section, &parent, host, lines),
         direct_clients: client_settings::direct_clients(section, address, method),
         affinity: client_settings::affinity(section, address),
-        affinity_timeout: None,
-        balance: Balance::Hash,
-        slow_start: None,
         allowed_sources: client_settings::allowed_sources(section, address),
         denied_sources: client_settings::denied_sources(section, address),
-        previous,
-        is_stateless: is_stateless.is_some_and(|at| at.value),
-        idle_timeout: idle.value,
-        linger: linger.value,
-        reset_linger: reset_linger.value,
-        half_open_timeout: half_open.value,
-        fragment,
-        local_percent,
-        all_down: all_down.as_ref().map_or(AllDown::Use, |at| at.value),
-        spares: section.choice("spares", &[("all", Spares::All), ("first", Spares::First)]),
-        retries: None,
-        logs_connections: logs_connections.is_some(),
-        eject_for: eject_for.map(|at| at.value),
         bgp: super::bgp::subsection(section),
-        health,
-        role: None,
-        single_primary: false,
         on_members,
-        backends,
-    };
-    service.single_primary = database_check::single_primary(section, &service);
+        ..ServiceSpec::blank()
+    }
+    .with_plain_settings(section);
+    check_conflicts(section, &service, method);
+    database_check::check_single_primary(section, &service);
     service.role = database_check::role(section, &service);
-    super::balance::read(section, &mut service);
+    super::balance::check(section, &service);
     let source = super::source_prefix::read(section, &service, host);
     service.source = source.one;
     service.site_sources = source.sites;
@@ -176,13 +108,36 @@ pub(crate) fn service(
     if service.on_members.is_some() && method.is_some() {
         on_members::check(section, &service);
     }
-    if let Some(At { value: AllDown::Withdraw | AllDown::Refuse, line }) = all_down
+    if service.all_down != AllDown::Use
         && service.checks().next().is_none()
+        && let Some(line) = section.skip("all_down")
     {
         let message = "cannot detect failed backends without health checks: add [service.health]";
         section.warn(line, "all_down", message);
     }
     service
+}
+
+/// Rejects settings that do not apply to the service. `method` is `None` if that field is invalid.
+fn check_conflicts(section: &mut Section<'_, '_>, service: &ServiceSpec, method: Option<Method>) {
+    if let Some(method) = method.filter(|_| !service.uses_gue()) {
+        let message =
+            format!("applies only with method = \"gue\", not \"{}\": remove it", method_name(method));
+        section.conflict("gue_port", message);
+    }
+    if service.protocol == Protocol::Udp {
+        let message = "applies only with protocol = \"tcp\", because UDP has no handshake: remove it";
+        section.conflict("eject_for", message);
+    }
+    if service.is_stateless && service.logs_connections {
+        section
+            .conflict("log_connections", "a stateless service has no connections: remove this or stateless");
+    }
+    if service.is_stateless && service.protocol == Protocol::Tcp {
+        let message =
+            "applies only with protocol = \"udp\", because a TCP connection must keep its backend: remove it";
+        section.conflict("stateless", message);
+    }
 }
 
 /// Reads a service's VIP, and explains what to do with several.
@@ -302,13 +257,16 @@ pub(crate) fn backend(
     service: &Parent<'_>,
     host: &HostChecks<'_>,
 ) -> BackendSpec {
-    let site = section.take("site", values::site).map(|at| at.value);
+    let is_nat = service.method.is_some_and(Method::translates);
+    let mut backend = BackendSpec::blank().with_plain_settings(section);
     if let Some(address) = address {
+        backend.address = address.value;
         service_rules::check_backend(section, address, service);
-        let used_at = if service.sites.len() == 1 { service.sites } else { site.as_slice() };
+        let has_site = section.skip("site").is_some() && !section.is_invalid("site");
+        let own_site = if has_site { std::slice::from_ref(&backend.site) } else { &[] };
+        let used_at = if service.sites.len() == 1 { service.sites } else { own_site };
         host.backend(section, address, service.method, used_at);
     }
-    let is_nat = service.method.is_some_and(Method::translates);
     if let Some(port) = port.as_ref().filter(|_| service.method.is_some() && !is_nat) {
         let message = format!(
             "{}; the service's port belongs in [[service]], and a port for checks in [service.health]",
@@ -316,15 +274,9 @@ pub(crate) fn backend(
         );
         section.fail(port.line, "port", Kind::Conflict, message);
     }
-    BackendSpec {
-        address: address.map_or(INVALID_ADDRESS, |at| at.value),
-        port: is_nat.then(|| port.map_or(*service.ports.start(), |at| at.value)),
-        name: section.take("name", values::label).map(|at| at.value).unwrap_or_default(),
-        weight: section.integer("weight", 0..=MAX_WEIGHT, DEFAULT_WEIGHT),
-        drain: section.boolean("drain", false),
-        spare: section.boolean("spare", false),
-        site: site.unwrap_or_default(),
-        health: health_check::read(section, service, host).map(Box::new),
-        member: None,
+    if is_nat {
+        backend.port = Some(port.map_or(*service.ports.start(), |at| at.value));
     }
+    backend.health = health_check::read(section, service, host).map(Box::new);
+    backend
 }

@@ -9,11 +9,13 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
 use toml::de::{DeTable, DeValue};
 
 use crate::error::{ConfigError, ConfigErrorKind, ConfigWarning};
 use crate::lookalike_characters::{self, lookalike, shown};
 use crate::syntax::format::DocumentFormat;
+use crate::syntax::keywords::keyword;
 use crate::syntax::suggestions::{self, Schema};
 use crate::syntax::values::{self, Read, wrong};
 
@@ -142,6 +144,8 @@ pub(crate) struct Section<'a, 'i> {
     repeats: bool,
     table: Option<&'a DeTable<'i>>,
     asked: BTreeSet<&'static str>,
+    /// The fields whose values [`Self::take`] has rejected.
+    invalid: Vec<&'static str>,
     /// The service and backend that the section belongs to. It is set only for JSON, which is often a single line.
     owner: String,
 }
@@ -163,6 +167,7 @@ impl<'a, 'i> Section<'a, 'i> {
             repeats: false,
             table: Some(table),
             asked: BTreeSet::new(),
+            invalid: Vec::new(),
             owner: String::new(),
         }
     }
@@ -195,6 +200,18 @@ impl<'a, 'i> Section<'a, 'i> {
 
     pub(crate) fn fail(&self, line: usize, key: &str, kind: ConfigErrorKind, message: impl Into<String>) {
         self.source.fail(line, &self.field(key), kind, self.with_owner(message.into()));
+    }
+
+    /// Reports that the field `key` contradicts other settings, unless it is absent or already has an invalid value.
+    pub(crate) fn conflict(&mut self, key: &'static str, message: impl Into<String>) {
+        if let Some(line) = self.skip(key).filter(|_| !self.is_invalid(key)) {
+            self.fail(line, key, ConfigErrorKind::Conflict, message);
+        }
+    }
+
+    /// Returns true if the field `key` has been read, and its value was rejected.
+    pub(crate) fn is_invalid(&self, key: &'static str) -> bool {
+        self.invalid.contains(&key)
     }
 
     pub(crate) fn warn(&self, line: usize, key: &str, message: impl Into<String>) {
@@ -266,6 +283,7 @@ impl<'a, 'i> Section<'a, 'i> {
             Ok(value) => Some(At { value, line }),
             Err((kind, message)) => {
                 self.fail(line, key, kind, message);
+                self.invalid.push(key);
                 None
             }
         }
@@ -324,8 +342,8 @@ impl<'a, 'i> Section<'a, 'i> {
     }
 
     /// Reads a configuration field whose value is one of several keywords.
-    pub(crate) fn choice<T: Copy + Default>(&mut self, key: &'static str, choices: &[(&str, T)]) -> T {
-        self.take(key, |value| values::choice(value, choices)).map(|at| at.value).unwrap_or_default()
+    pub(crate) fn keyword<T: DeserializeOwned + Default>(&mut self, key: &'static str) -> T {
+        self.take(key, keyword::<T>).map(|at| at.value).unwrap_or_default()
     }
 
     /// Reads an optional list of strings, and converts each with `read`.
@@ -395,6 +413,7 @@ impl<'a, 'i> Section<'a, 'i> {
             repeats: false,
             table,
             asked: BTreeSet::new(),
+            invalid: Vec::new(),
             owner: self.owner.clone(),
         }
     }

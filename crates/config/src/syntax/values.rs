@@ -299,23 +299,25 @@ fn suggest_duration(text: &str, range: &RangeInclusive<Duration>) -> Option<Stri
     .map(|time| humantime::format_duration(time).to_string())
 }
 
+/// Reads one of the keywords in `choices`. For all variants of an enum, use [`keyword`](super::keywords::keyword).
 pub(crate) fn choice<T: Copy>(value: &DeValue<'_>, choices: &[(&str, T)]) -> Read<T> {
-    let text = value.as_str().unwrap_or_default();
-    let found = choices.iter().find(|(word, _)| *word == text);
+    let found = choices.iter().find(|(word, _)| Some(*word) == value.as_str());
     found.map(|(_, choice)| *choice).ok_or_else(|| {
-        let words: Vec<String> = choices.iter().map(|(word, _)| format!("\"{word}\"")).collect();
         let keywords: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
-        if let Some(advice) = keepalived_terms::keyword(text, &keywords) {
-            let (kind, message) = wrong(words.join(" or "), value);
-            return (kind, format!("{message}; {advice}"));
-        }
-        let near = nearest(text, keywords.into_iter());
-        wrong_with_suggestion(
-            words.join(" or "),
-            value,
-            near.map(|word| format!("\"{word}\" if you meant that")),
-        )
+        wrong_keyword(value, &keywords)
     })
+}
+
+/// Builds the error for a value that is none of `keywords`, and suggests the intended one.
+pub(crate) fn wrong_keyword(value: &DeValue<'_>, keywords: &[&str]) -> (Kind, String) {
+    let text = value.as_str().unwrap_or_default();
+    let expected = keywords.iter().map(|word| format!("\"{word}\"")).collect::<Vec<_>>().join(" or ");
+    if let Some(advice) = keepalived_terms::keyword(text, keywords) {
+        let (kind, message) = wrong(expected, value);
+        return (kind, format!("{message}; {advice}"));
+    }
+    let near = nearest(text, keywords.iter().copied());
+    wrong_with_suggestion(expected, value, near.map(|word| format!("\"{word}\" if you meant that")))
 }
 
 /// Returns the word that is most similar to `text`, if any is similar enough.

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use phalanx_config::{
-    BackendSpec, CheckTarget, EffectiveServices, HealthKind, HealthSpec, OnFailure, OnRecovery, OwnerSite,
-    Protocol, ServiceSpec,
+    BackendSpec, CheckTarget, EffectiveServices, HealthKind, HealthSpec, OnFailure, OwnerSite, Protocol,
+    ServiceSpec,
 };
 use phalanx_control::overrides::{OverrideExchange, OverrideValue, Subject};
 use phalanx_control::{Control, FailedBackends};
@@ -224,15 +224,11 @@ fn services(
         own.overrides.overrides().get(clock, &Subject::Backend(service, key)).is_some()
     };
     let spec = |id: BackendId, backend: usize| BackendSpec {
-        address: id.ip(),
         port: BackendKey::of(&id).port,
-        name: String::new(),
         weight: 1,
         drain: file.drained[backend] || is_overridden(backend),
-        spare: false,
         site: sites.get(backend % settings.sites).cloned().unwrap_or_default(),
-        health: None,
-        member: None,
+        ..BackendSpec::new(id.ip())
     };
     let mut services = Vec::new();
     for vip in node::addresses(settings) {
@@ -261,9 +257,6 @@ fn services(
 
 fn check(settings: &Settings, port: u16) -> HealthSpec {
     HealthSpec {
-        kind: HealthKind::Tcp,
-        target: CheckTarget::Vip,
-        port,
         interval: CHECK_INTERVAL,
         retry_interval: CHECK_INTERVAL,
         timeout: CHECK_INTERVAL,
@@ -271,6 +264,6 @@ fn check(settings: &Settings, port: u16) -> HealthSpec {
         rise: RISE_AND_FALL,
         fall: RISE_AND_FALL,
         on_failure: if settings.coordination { OnFailure::Reset } else { OnFailure::default() },
-        on_recovery: OnRecovery::Auto,
+        ..HealthSpec::new(HealthKind::Tcp, CheckTarget::Vip, port)
     }
 }

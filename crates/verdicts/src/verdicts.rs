@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use phalanx_config::{Balance, CheckKey, ServiceSpec};
+use phalanx_config::{BackendSpec, Balance, CheckKey, ServiceSpec};
 use phalanx_control::overrides::Overrides;
 use phalanx_control::peer_replies::NoReply;
 use phalanx_control::slow_start::SlowStart;
@@ -497,13 +497,22 @@ impl Verdicts {
             let backend = service.backends.iter().find(|backend| backend.key() == *address)?;
             let id = service.backend_id(backend);
             let has_failed = self.health.is_unhealthy(*key, id) && !self.checks.has_recovered(*key, id);
-            Some(if has_failed || evidence.is_displaced(service, backend) {
-                Vote::Unhealthy
-            } else {
-                Vote::NotUnhealthy
-            })
+            let is_displaced = evidence.is_displaced(service, backend) && !self.may_need_spares(service);
+            Some(if has_failed || is_displaced { Vote::Unhealthy } else { Vote::NotUnhealthy })
         };
         asked.iter().map(|backend| vote(backend).unwrap_or(Vote::Abstain)).collect()
+    }
+
+    /// Returns true if no regular backend has passed its latest check, so that this member may be about to use the spares.
+    fn may_need_spares(&self, service: &ServiceSpec) -> bool {
+        let is_passing = |backend: &BackendSpec| {
+            service.health_of(backend).is_none()
+                || self.checks.confirms(service.key(), service.backend_id(backend), Health::Healthy)
+        };
+        let mut regular =
+            service.backends.iter().filter(|backend| !backend.spare && backend.effective_weight() > 0);
+        // On the members, an election moves the connections.
+        service.on_members.is_none() && !regular.any(is_passing)
     }
 
     /// Tells the peers of the backends that this member no longer finds unhealthy, instead of waiting for their next queries.

@@ -43,7 +43,7 @@ impl ServiceSpec {
             ),
             (Release::V0_5, self.source.is_some(), "source NAT"),
             (Release::V0_5, self.is_primary_only() && self.on_members.is_some(), "primary_only"),
-            (Release::V0_5, self.resets_on_move(), "on_move = \"reset\""),
+            (Release::V0_5, self.resets_on_move() && self.on_members.is_some(), "on_move = \"reset\""),
             (Release::V0_5, self.affinity_timeout.is_some(), "affinity_timeout"),
             (Release::V0_5, self.balance == Balance::LeastConnections, "balance = \"least_connections\""),
             (Release::V0_5, self.slow_start.is_some(), "slow_start"),
@@ -85,6 +85,7 @@ impl ServiceSpec {
                 ),
                 "an HTTP check's method",
             ),
+            (Release::V0_9, self.resets_on_move() && self.on_members.is_none(), "on_move with spares"),
         ];
         let mut in_use: Vec<_> = features
             .into_iter()
@@ -167,6 +168,7 @@ mod tests {
         };
         assert_eq!(with(&plain, "0.8.0"), None);
         for (setting, service) in [
+            ("on_move with spares", ServiceSpec { on_move: crate::OnMove::Reset, ..plain.clone() }),
             ("single_primary", ServiceSpec { single_primary: true, ..plain.clone() }),
             ("connect_timeout", ServiceSpec { health: Some(check), ..plain }),
             ("connect_timeout", with_own_check),

@@ -23,8 +23,6 @@ pub struct OnMembers {
     pub group: Option<String>,
     /// How long no member must have had the VIP before this one takes it: up to 30 min, default 0.
     pub takeover_delay: Duration,
-    /// What happens to the connections of a server that is no longer the active one, default keep.
-    pub on_move: OnMove,
 }
 
 impl Default for OnMembers {
@@ -35,7 +33,6 @@ impl Default for OnMembers {
             preempt: true,
             group: None,
             takeover_delay: Duration::ZERO,
-            on_move: OnMove::Keep,
         }
     }
 }
@@ -70,14 +67,15 @@ impl Active {
     }
 }
 
-/// The values of `service.on_move`: what happens to the connections of a server that is no longer the active one.
+/// The values of `service.on_move`: what happens to the connections of a spare, or of a member's server, when
+/// another takes over.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum OnMove {
     /// They continue.
     #[default]
     Keep,
-    /// TCP connections are reset, and UDP flows move to the active server.
+    /// TCP connections are reset, and UDP flows move to the server that has taken over.
     Reset,
 }
 

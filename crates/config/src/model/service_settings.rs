@@ -94,11 +94,12 @@ settings! {
         ///
         /// Default: `false`.
         pub replicas_only: Option<bool>,
-        /// With `active = "one"`: what happens to open connections when another member becomes the active one. With `reset`,
-        /// TCP connections are reset and UDP flows move along. A drain with a deadline waits for that first.
+        /// What happens to a spare's connections when a regular backend is usable again, or with `active = "one"`, to a
+        /// member's when another becomes the active one. With `reset`, TCP connections are reset and UDP flows move along.
+        /// A drain with a deadline waits for that first.
         ///
         /// Default: `"keep"`.
-        pub on_move: Option<OnMove>,
+        pub on_move: Option<OnMove> => OnMove { default: OnMove::Keep, read: keyword },
         /// The interface on which members answer ARP or NDP for the VIP. It must be one of `forwarder.interfaces`, and the same
         /// in all services of the VIP that have this field.
         ///

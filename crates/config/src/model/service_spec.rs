@@ -396,9 +396,9 @@ impl ServiceSpec {
         self.role == Some(DatabaseRole::Primary)
     }
 
-    /// Returns true if the service is on the members, and only the active server may have connections.
+    /// Returns true if a spare or a standby server loses its connections when another backend takes over.
     pub fn resets_on_move(&self) -> bool {
-        self.on_members.as_ref().is_some_and(|own| own.on_move == crate::OnMove::Reset)
+        self.on_move == crate::OnMove::Reset
     }
 
     /// Returns true if a backend that failed may stay drained.

@@ -12,7 +12,7 @@ use crate::model::notation::{duration_text, source_text};
 use crate::model::service_spec::defaults;
 use crate::{
     Active, Affinity, BackendDefinition, BackendSource, BackendSpec, BytePattern, CheckProtocol, CheckTarget,
-    Exchange, ExpectedReply, HealthDefinition, HealthKind, HealthSpec, OnMove, Payload, Priority, Protocol,
+    Exchange, ExpectedReply, HealthDefinition, HealthKind, HealthSpec, Payload, Priority, Protocol,
     RecordType, ReplyLength, ServiceDefinition, ServicePorts, ServiceSpec, StatusList, StatusRange, Statuses,
 };
 
@@ -81,7 +81,6 @@ impl Defaults {
             // Also written beside `single_primary`, for clients that know only this field.
             primary_only: self.field(service.is_primary_only(), false),
             replicas_only: self.field(service.role == Some(crate::DatabaseRole::Replica), false),
-            on_move: on_members.and_then(|own| self.field(own.on_move, OnMove::Keep)),
             sites: if service.has_site_addresses() { Vec::new() } else { service.sites.clone() },
             gue_port: plain.gue_port.filter(|_| service.uses_gue()),
             gateway: service.gateway.filter(|_| service.site_gateways.is_empty()),

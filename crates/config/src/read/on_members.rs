@@ -37,10 +37,9 @@ pub(crate) fn read(section: &mut Section<'_, '_>) -> Option<OnMembers> {
         takeover_delay: section
             .duration("takeover_delay", Duration::ZERO..=30 * MINUTE, Duration::ZERO)
             .value,
-        on_move: section.keyword("on_move"),
     };
     if section.skip("backends").is_none() {
-        for key in ["active", "priority", "preempt", "group", "takeover_delay", "on_move"] {
+        for key in ["active", "priority", "preempt", "group", "takeover_delay"] {
             if let Some(line) = section.skip(key) {
                 section.fail(
                     line,

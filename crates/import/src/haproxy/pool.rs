@@ -8,10 +8,11 @@ use std::rc::Rc;
 
 use phalanx_config::DatabaseRole;
 
-use super::balance::{self, Balance};
+use super::balance::{self, Balance, Choice};
 use super::check::{self, Check};
 use super::probe::{self, Connect, Probe};
 use super::proxies::Proxies;
+use super::proxy::Proxy;
 use super::resolver::Resolver;
 use super::server::Server;
 use super::values::{self, Host};
@@ -26,6 +27,7 @@ const WEIGHT: u32 = 1;
 pub(crate) struct Pool {
     pub(crate) balance: Balance,
     pub(crate) uses_first_spare: bool,
+    pub(crate) resets_spares: bool,
     pub(crate) role: Option<DatabaseRole>,
     pub(crate) backends: Vec<Backend>,
 }
@@ -177,7 +179,8 @@ impl<'a> Pools<'a> {
             notes.review(&section.location, advice);
         }
         let uses_first_spare = balance.choice.has_one_server() || !proxy.uses_all_backups;
-        Ok(Pool { balance, uses_first_spare, role, backends })
+        let resets_spares = resets_spares(proxy, balance.choice, notes);
+        Ok(Pool { balance, uses_first_spare, resets_spares, role, backends })
     }
 
     /// Returns the check of a server of the proxy with this index: its own, or that of the server which it tracks.
@@ -236,6 +239,33 @@ impl<'a> Pools<'a> {
         };
         check::of_server(server, proxy, probe, notes)
     }
+}
+
+/// Returns true if a server that recovers ends the backups' connections, by `on-marked-up shutdown-backup-sessions`.
+fn resets_spares(proxy: &Proxy<'_>, choice: Choice, notes: &mut Notes) -> bool {
+    const OPTION: &str = "on-marked-up";
+    let (backups, regular): (Vec<_>, Vec<_>) =
+        proxy.servers.iter().partition(|server| server.options.has("backup"));
+    let Some(set) = proxy.servers.iter().find_map(|server| server.options.get(OPTION)) else { return false };
+    let with_option = regular.iter().filter(|server| server.options.has(OPTION)).count();
+    if with_option == 0 || backups.is_empty() {
+        notes.harmless(
+            &set.line.location,
+            OPTION,
+            "HAProxy applies it only to a regular server beside a backup",
+        );
+        return false;
+    }
+    if choice.has_one_server() {
+        let what = "on-marked-up becomes on_move: only the first server ends connections, and those of all the others";
+        notes.rerouted(&set.line.location, what);
+    } else if with_option < regular.len() {
+        notes.changed(
+            &set.line.location,
+            "on-marked-up becomes on_move, which applies to all regular backends",
+        );
+    }
+    true
 }
 
 fn endpoint(server: &Server<'_>) -> Result<(Host, Port), Obstacle> {

@@ -39,10 +39,6 @@ const ABSENT: &[(&str, Absence)] = &[
         "observe error-limit on-error",
         Absence::Noted("clients' errors do not fail a backend, unless you set eject_for"),
     ),
-    (
-        "on-marked-up",
-        Absence::Noted("when a server recovers, open connections stay on the spare until you drain it"),
-    ),
     ("non-stick", Absence::Noted("affinity applies to all backends")),
     ("downinter", Absence::Noted("an unhealthy backend is checked at the usual interval")),
     ("init-state", Absence::Noted("a backend's first checks decide its state")),

@@ -45,6 +45,7 @@ pub(crate) fn service(service: &Service, source: IpNet, interface: Option<&Strin
     out.optional("all_down", pool.backends.iter().any(|backend| backend.check.is_some()).then_some("refuse"));
     let has_spare = pool.backends.iter().any(|backend| backend.is_spare);
     out.optional("spares", (has_spare && pool.uses_first_spare).then_some("first"));
+    out.optional("on_move", pool.resets_spares.then_some("reset"));
     out.optional("primary_only", (pool.role == Some(DatabaseRole::Primary)).then_some(true));
     out.optional("replicas_only", (pool.role == Some(DatabaseRole::Replica)).then_some(true));
     out.optional("log_connections", service.logs_connections.then_some(true));

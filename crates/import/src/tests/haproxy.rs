@@ -662,6 +662,20 @@ fn list_of_addresses_must_be_a_regular_file() {
     assert!(with_list("/dev/null").result.is_ok());
 }
 
+#[test]
+fn shutdown_of_backup_sessions_becomes_on_move() {
+    const OPTION: &str = "on-marked-up shutdown-backup-sessions";
+    converted(&listen(&format!("default-server {OPTION};server t 10.0.1.22 backup")))
+        .has("on_move = \"reset\"")
+        .is_silent_on("on-marked-up");
+    converted(&listen(&format!("server t 10.0.1.22 check {OPTION};server u 10.0.1.23 backup")))
+        .has("on_move = \"reset\"")
+        .notes(5, "all regular backends");
+    converted(&listen(&format!("server t 10.0.1.22 backup {OPTION}")))
+        .lacks("on_move")
+        .notes(5, "on-marked-up");
+}
+
 proptest! {
     #[test]
     fn first_matching_rule_decides_for_every_client(

@@ -21,7 +21,7 @@ pub(crate) enum Ground {
     /// The server's machine seems dead, and no setting asks for resets. It may only be suspended, so its idle connections
     /// are left alone.
     Silence,
-    /// The server is not the active one, and its service has `on_move = "reset"`.
+    /// The backend is a spare or a standby server that is not in use, and its service has `on_move = "reset"`.
     Standby,
 }
 
@@ -71,10 +71,13 @@ impl Evidence<'_> {
         self.health.is_unhealthy(service.key(), service.backend_id(backend))
     }
 
-    /// Returns true if another server is active and usable, and this one may not keep its old ones.
+    /// Returns true if a regular backend or the active server is usable, and this spare or standby may not keep its flows.
     pub(crate) fn is_displaced(&self, service: &ServiceSpec, server: &BackendSpec) -> bool {
-        let awaits_deadline = |subject: Subject| {
-            self.overrides.get(self.now, &subject).and_then(|set| set.resets).is_some_and(|at| self.now < at)
+        // Members clear a provisional drain only while none of them votes against the backend.
+        let is_postponed = |subject: Subject| {
+            self.overrides
+                .get(self.now, &subject)
+                .is_some_and(|set| set.is_provisional() || set.resets.is_some_and(|at| self.now < at))
         };
         let of_member = server.member.map(|member| Subject::Member(member.0));
         let has_taken_over = |other: &BackendSpec| {
@@ -85,10 +88,7 @@ impl Evidence<'_> {
         service.resets_on_move()
             && server.spare
             && service.backends.iter().any(has_taken_over)
-            && !of_member
-                .into_iter()
-                .chain([Subject::Backend(service.key(), server.key())])
-                .any(awaits_deadline)
+            && !of_member.into_iter().chain([Subject::Backend(service.key(), server.key())]).any(is_postponed)
     }
 }
 

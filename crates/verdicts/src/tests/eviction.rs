@@ -9,7 +9,8 @@ use crate::resets::eviction::{self, Ground};
 fn pair(backends: &str, on_move: OnMove) -> Cluster {
     let mut cluster = Cluster::new(backends);
     let service = &mut cluster.services[0];
-    service.on_members = Some(OnMembers { on_move, ..OnMembers::default() });
+    service.on_members = Some(OnMembers::default());
+    service.on_move = on_move;
     for (id, server) in (1..).zip(&mut service.backends) {
         server.member = Some(MemberId(id));
         server.spare = id == 2;

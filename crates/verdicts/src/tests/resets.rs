@@ -1,4 +1,4 @@
-use phalanx_config::OnFailure;
+use phalanx_config::{OnFailure, OnMove};
 use phalanx_fitness::{Isolation, Verdict};
 
 use super::member::{Member, PEER};
@@ -45,6 +45,40 @@ fn vote_is_withdrawn_at_the_first_passed_check() {
     assert_eq!(member.run(".."), "1", "the backend is not in use yet");
     assert!(member.outputs.contains(&Output::WithdrawVotes(vec![PEER], asked.into())));
     assert_eq!(vote(&mut member), Vote::NotUnhealthy);
+}
+
+fn with_spare(on_move: OnMove) -> Member {
+    Member::start("rs", |service| {
+        service.on_move = on_move;
+        service.health.as_mut().unwrap().on_recovery = OnRecovery::Auto;
+    })
+}
+
+#[test]
+fn spare_loses_its_connections_once_the_primary_is_back_for_all_members() {
+    for (on_move, vote, resets) in [
+        (OnMove::Reset, Vote::Unhealthy, true),
+        // The peer still uses the spare.
+        (OnMove::Reset, Vote::NotUnhealthy, false),
+        (OnMove::Keep, Vote::Unhealthy, false),
+    ] {
+        let mut member = with_spare(on_move);
+        member.peer_vote = Some(vote);
+        assert_eq!(member.run(".. x. x. x. .."), "00011");
+        assert!(!member.resets(), "the spare is in use");
+        assert_eq!(member.run(".."), "0");
+        assert_eq!(member.resets(), resets, "{on_move:?} {vote:?}");
+    }
+}
+
+#[test]
+fn vote_against_the_spare_is_withdrawn_at_the_primarys_first_failed_check() {
+    let mut member = with_spare(OnMove::Reset);
+    let asked = [(member.service.key(), backend(1))];
+    member.run("..");
+    assert_eq!(member.verdicts.votes(member.now, member.overrides.overrides(), &asked), [Vote::Unhealthy]);
+    assert_eq!(member.run("x."), "0", "the spare is not in use yet");
+    assert!(member.outputs.contains(&Output::WithdrawVotes(vec![PEER], asked.into())));
 }
 
 #[test]

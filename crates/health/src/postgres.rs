@@ -27,6 +27,8 @@ pub(super) async fn request_tls<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S
     }
 }
 
+/// With an empty `database`, the server takes the user's name. Any refusal after the authentication then passes, because that
+/// database need not exist.
 pub(super) async fn check(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     user: &str,
@@ -36,14 +38,20 @@ pub(super) async fn check(
     let startup = format!("{PROTOCOL_3_0}user\0{user}\0database\0{database}\0application_name\0phalanx\0\0");
     let length = (startup.len() as u32 + 4).to_be_bytes();
     send(&mut stream, &[&length, startup.as_bytes()].concat()).await?;
+    let mut is_authenticated = false;
     for _ in 0..MAX_MESSAGES {
         let (kind, body) = receive(&mut stream).await?;
         match kind {
+            b'E' if is_authenticated && database.is_empty() => {}
             b'E' => return Err(failure(&body)),
             b'R' if body != AUTHENTICATION_OK => {}
             b'Z' => send(&mut stream, TERMINATE).await?,
             // The server may still refuse a client that it has authenticated.
-            b'R' | b'S' | b'K' | b'N' => continue,
+            b'R' => {
+                is_authenticated = true;
+                continue;
+            }
+            b'S' | b'K' | b'N' => continue,
             _ => break,
         }
         let _ = stream.shutdown().await;
@@ -82,10 +90,14 @@ mod tests {
 
     /// Runs a check against a server that sends these bytes. Returns the result, and what the server has received.
     async fn run(reply: &[u8]) -> (Result<(), String>, Vec<u8>) {
+        run_with("b", reply).await
+    }
+
+    async fn run_with(database: &str, reply: &[u8]) -> (Result<(), String>, Vec<u8>) {
         let (ours, mut theirs) = tokio::io::duplex(4096);
         theirs.write_all(reply).await.unwrap();
         theirs.shutdown().await.unwrap();
-        let result = check(ours, "a", "b", Instant::now() + Duration::from_secs(10)).await;
+        let result = check(ours, "a", database, Instant::now() + Duration::from_secs(10)).await;
         let mut received = Vec::new();
         theirs.read_to_end(&mut received).await.unwrap();
         (result.map_err(|failure| failure.to_string()), received)
@@ -97,6 +109,12 @@ mod tests {
         assert_eq!(run(b"R\0\0\0\x08\0\0\0\x03").await, (Ok(()), STARTUP.to_vec()));
         let admitted = b"R\0\0\0\x08\0\0\0\0S\0\0\0\x06\0\0Z\0\0\0\x05I";
         assert_eq!(run(admitted).await, (Ok(()), [STARTUP, TERMINATE].concat()));
+    }
+
+    #[tokio::test]
+    async fn without_a_database_only_a_refusal_before_the_authentication_fails() {
+        assert_eq!(run_with("", b"R\0\0\0\x08\0\0\0\0E\0\0\0\x0cC3D000\0\0").await.0, Ok(()));
+        assert!(run_with("", b"E\0\0\0\x0cC57P03\0\0").await.0.is_err());
     }
 
     #[tokio::test]

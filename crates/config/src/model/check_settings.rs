@@ -109,9 +109,10 @@ settings! {
         ///
         /// Value: a list of strings. Default: none.
         pub command: Option<Vec<String>>,
-        /// PostgreSQL only: the database that the check names.
+        /// PostgreSQL only: the database that the check names. With `""` it names none, and passes as soon as the server admits
+        /// `user`, even if the role or a database of its name does not exist.
         ///
-        /// Value: a name. Default: `"postgres"`.
+        /// Value: a name, or `""`. Default: `"postgres"`.
         pub database: Option<String>,
         /// For scripts: the user as whom the program runs. That needs the drop-in `script-users.conf` for the systemd unit.
         /// Required for MySQL: an account without a password. For PostgreSQL: the role that the check names.

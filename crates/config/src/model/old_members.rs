@@ -86,6 +86,13 @@ impl ServiceSpec {
                 "an HTTP check's method",
             ),
             (Release::V0_9, self.resets_on_move() && self.on_members.is_none(), "on_move with spares"),
+            (
+                Release::V0_9,
+                has_check(
+                    |kind| matches!(kind, HealthKind::Postgres { database, .. } if database.is_empty()),
+                ),
+                "an empty database",
+            ),
         ];
         let mut in_use: Vec<_> = features
             .into_iter()
@@ -161,6 +168,9 @@ mod tests {
         let plain = ServiceSpec { role: Some(DatabaseRole::Primary), ..checked().services.remove(0) };
         let mut check = plain.health.clone().unwrap();
         check.connect_timeout /= 2;
+        let kind = HealthKind::Postgres { tls: false, user: "a".to_owned(), database: String::new() };
+        let mut without_database = plain.clone();
+        without_database.health.as_mut().unwrap().kind = kind;
         let mut with_own_check = plain.clone();
         with_own_check.backends[0].health = Some(Box::new(check.clone()));
         let with = |service: &ServiceSpec, version| {
@@ -169,6 +179,7 @@ mod tests {
         assert_eq!(with(&plain, "0.8.0"), None);
         for (setting, service) in [
             ("on_move with spares", ServiceSpec { on_move: crate::OnMove::Reset, ..plain.clone() }),
+            ("an empty database", without_database),
             ("single_primary", ServiceSpec { single_primary: true, ..plain.clone() }),
             ("connect_timeout", ServiceSpec { health: Some(check), ..plain }),
             ("connect_timeout", with_own_check),

@@ -241,7 +241,7 @@ pub enum HealthKind {
         tls: bool,
         /// The role's name, default `postgres`.
         user: String,
-        /// The database's name, default `postgres`.
+        /// The database's name, default `postgres`. If it is empty, the check names none.
         database: String,
     },
     /// The check passes if a program exits with status 0. Only the configuration file can define it.

@@ -10,7 +10,7 @@ use crate::{AllDown, DatabaseRole, HealthKind, Protocol, ServiceSpec};
 /// The longest name that MariaDB accepts for a user. The other limits are lower.
 const MAX_BYTES: usize = 128;
 
-/// Reads `health.user` or `health.database`. Both protocols end a name with a NUL.
+/// Reads the name of a user or a database. Both protocols end a name with a NUL.
 pub(crate) fn name(value: &DeValue<'_>) -> Read<String> {
     let text = values::string(value)?;
     if !(1..=MAX_BYTES).contains(&text.len()) || text.contains(char::is_control) {
@@ -20,6 +20,11 @@ pub(crate) fn name(value: &DeValue<'_>) -> Read<String> {
         ));
     }
     Ok(text.to_owned())
+}
+
+/// Reads `health.database`, which is empty for a check that names none.
+pub(crate) fn database(value: &DeValue<'_>) -> Read<String> {
+    if value.as_str() == Some("") { Ok(String::new()) } else { name(value) }
 }
 
 /// Checks `single_primary` against the service's other settings.

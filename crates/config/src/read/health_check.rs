@@ -237,7 +237,7 @@ impl<'a, 'i> KindFields<'_, 'a, 'i> {
     }
 
     fn database(&mut self, tls: bool, user: Option<&At<String>>) -> Option<HealthKind> {
-        let database = self.take("database", &[Postgres], database_check::name);
+        let database = self.take("database", &[Postgres], database_check::database);
         let user = user.map(|at| at.value.clone());
         if let Some(line) = self.line_if(&[Mysql]) {
             if self.section.skip("user").is_none() {

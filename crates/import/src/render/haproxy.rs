@@ -130,8 +130,8 @@ fn health(out: &mut Toml, check: &Check, choice: Choice) {
         Probe::Postgres { user } => {
             out.field("kind", "postgres");
             out.field("user", &**user);
-            // HAProxy names no database, so the server takes the user's name.
-            out.field("database", &**user);
+            // HAProxy names no database.
+            out.field("database", "");
         }
     }
     out.optional("port", check.port.map(number));

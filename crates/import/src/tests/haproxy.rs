@@ -192,7 +192,7 @@ fn settings_have_their_counterparts() {
         ),
         ("tcp-check send INFO;tcp-check expect string o", "kind = \"tcp\"\ninterval = \"2s\""),
         ("option mysql-check user probe", "kind = \"mysql\"\nuser = \"probe\""),
-        ("option pgsql-check user app", "user = \"app\"\ndatabase = \"app\""),
+        ("option pgsql-check user app", "user = \"app\"\ndatabase = \"\""),
         (
             "server early 10.0.1.22;default-server check weight 7",
             "port = 80\nweight = 1\n\n[[service.backend]]",

@@ -24,7 +24,9 @@ pub use checks::{
 };
 pub use drains::provisional::{needs_every_choice, route};
 pub use inputs::{Context, LostMember, Paths, Peers, Services};
-pub use selection::{Fallback, HealthTable, Selection, Usable, expected_failures, prefers_site};
+pub use selection::{
+    Fallback, HealthTable, Selection, Usable, expected_failures, expects_vacancy, prefers_site,
+};
 pub use verdicts::{Finding, Output, Verdicts};
 pub use votes::{ServiceBackend, Vote};
 

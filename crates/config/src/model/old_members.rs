@@ -85,6 +85,7 @@ impl ServiceSpec {
                 ),
                 "an HTTP check's method",
             ),
+            (Release::V0_9, self.role == Some(DatabaseRole::Optional), "may_be_empty"),
             (Release::V0_9, self.resets_on_move() && self.on_members.is_none(), "on_move with spares"),
             (
                 Release::V0_9,
@@ -180,6 +181,7 @@ mod tests {
         for (setting, service) in [
             ("on_move with spares", ServiceSpec { on_move: crate::OnMove::Reset, ..plain.clone() }),
             ("an empty database", without_database),
+            ("may_be_empty", ServiceSpec { role: Some(DatabaseRole::Optional), ..plain.clone() }),
             ("single_primary", ServiceSpec { single_primary: true, ..plain.clone() }),
             ("connect_timeout", ServiceSpec { health: Some(check), ..plain }),
             ("connect_timeout", with_own_check),

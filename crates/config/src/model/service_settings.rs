@@ -94,6 +94,11 @@ settings! {
         ///
         /// Default: `false`.
         pub replicas_only: Option<bool>,
+        /// If true, the check selects a role that any number of servers may have, even none, such as a synchronous replica's.
+        /// Neither failed checks nor the lack of a healthy backend are then a problem.
+        ///
+        /// Default: `false`.
+        pub may_be_empty: Option<bool>,
         /// What happens to a spare's connections when a regular backend is usable again, or with `active = "one"`, to a
         /// member's when another becomes the active one. With `reset`, TCP connections are reset and UDP flows move along.
         /// A drain with a deadline waits for that first.
@@ -317,7 +322,8 @@ settings! {
         pub bgp: RouteAttributes = RouteAttributes::default(),
         /// The health check of the backends that have none of their own. Unchecked backends count as healthy.
         pub health: Option<HealthSpec> = None,
-        /// The role that the health check selects, from `primary_only`, `single_primary` and `replicas_only`. Default none.
+        /// The role that the health check selects, from `primary_only`, `single_primary`, `replicas_only` and `may_be_empty`.
+        /// Default none.
         pub role: Option<DatabaseRole> = None,
         /// Present with `backends = "members"`. The daemon then fills `backends` in.
         pub on_members: Option<OnMembers> = None,

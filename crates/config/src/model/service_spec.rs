@@ -62,6 +62,8 @@ pub enum DatabaseRole {
     Primary,
     /// All but one: `replicas_only`.
     Replica,
+    /// Any number, even none: `may_be_empty`.
+    Optional,
 }
 
 /// The values of `service.protocol`.

@@ -81,6 +81,7 @@ impl Defaults {
             // Also written beside `single_primary`, for clients that know only this field.
             primary_only: self.field(service.is_primary_only(), false),
             replicas_only: self.field(service.role == Some(crate::DatabaseRole::Replica), false),
+            may_be_empty: self.field(service.role == Some(crate::DatabaseRole::Optional), false),
             sites: if service.has_site_addresses() { Vec::new() } else { service.sites.clone() },
             gue_port: plain.gue_port.filter(|_| service.uses_gue()),
             gateway: service.gateway.filter(|_| service.site_gateways.is_empty()),

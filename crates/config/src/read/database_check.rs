@@ -57,10 +57,28 @@ pub(crate) fn check_single_primary(section: &mut Section<'_, '_>, service: &Serv
     }
 }
 
-/// Reads `primary_only` and `replicas_only`. `service` must have its checks and `single_primary`.
+/// Reads `primary_only`, `replicas_only` and `may_be_empty`. `service` must have its checks and `single_primary`.
 pub(crate) fn role(section: &mut Section<'_, '_>, service: &ServiceSpec) -> Option<DatabaseRole> {
     let primary = section.take("primary_only", values::boolean);
     let replicas = section.take("replicas_only", values::boolean).filter(|at| at.value);
+    let optional = section.take("may_be_empty", values::boolean).filter(|at| at.value);
+    let has_other_role =
+        service.single_primary || replicas.is_some() || primary.as_ref().is_some_and(|at| at.value);
+    if let Some(At { line, .. }) = optional {
+        if has_other_role {
+            let message =
+                "a check selects one role: remove this, or the setting for the primary or the replicas";
+            section.fail(line, "may_be_empty", Kind::Conflict, message);
+        } else if service.checks().next().is_none() {
+            section.fail(
+                line,
+                "may_be_empty",
+                Kind::Conflict,
+                "only a check can tell a server's role: add [service.health]",
+            );
+        }
+        return Some(DatabaseRole::Optional);
+    }
     if service.single_primary {
         if let Some(At { value: false, line }) = primary {
             let message = "single_primary implies primary_only = true: remove this or single_primary";

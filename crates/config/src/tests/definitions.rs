@@ -72,6 +72,7 @@ sites = ["a"]
 port = 123
 protocol = "udp"
 method = "l2"
+may_be_empty = true
 health = { kind = "udp", send_hex = "E300", expect_hex = "X4 xx", expect_length = "48-68" }
 backend = [
     { address = "10.0.2.21", health = { kind = "udp" } },

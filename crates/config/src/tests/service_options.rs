@@ -332,6 +332,15 @@ fn single_primary_is_refused_where_it_cannot_work() {
 }
 
 #[test]
+fn role_that_may_be_empty_needs_a_check_and_excludes_the_others() {
+    assert_refused(&["may_be_empty = true"], "may_be_empty", "add [service.health]");
+    for other in ["primary_only", "single_primary", "replicas_only"] {
+        let lines = format!("may_be_empty = true\n{other} = true\nhealth = {{ kind = \"http\" }}");
+        assert_refused(&[&lines], "may_be_empty", "one role");
+    }
+}
+
+#[test]
 fn members_must_agree_on_single_primary() {
     let digest = |line: &str| {
         let config = good(&file(&[&format!("{line}\nhealth = {{ kind = \"tcp\" }}")]));

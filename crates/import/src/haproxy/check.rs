@@ -159,6 +159,15 @@ impl Check {
                 "/primary" | "/master" | "/leader" | "/read-write" => Some(DatabaseRole::Primary),
                 "/" if self.port == Some(PATRONI_PORT) => Some(DatabaseRole::Primary),
                 "/replica" => Some(DatabaseRole::Replica),
+                "/sync"
+                | "/synchronous"
+                | "/async"
+                | "/asynchronous"
+                | "/quorum"
+                | "/read-only-sync"
+                | "/read-only-synchronous"
+                | "/read-only-quorum"
+                | "/standby-leader" => Some(DatabaseRole::Optional),
                 _ => None,
             },
             Probe::Exchange { expect: Reply::Contains(text) | Reply::Both { text, .. }, .. } => {

@@ -171,7 +171,7 @@ impl<'a> Pools<'a> {
         let role = backends.iter().find_map(|backend| backend.check.as_ref()).and_then(Check::role);
         if role.is_some() {
             let why = "the check tells a server's role, so members do not report its expected failures";
-            notes.harmless(&section.location, "primary_only or replicas_only is added", why);
+            notes.harmless(&section.location, "primary_only, replicas_only or may_be_empty is added", why);
         }
         if role == Some(DatabaseRole::Primary) {
             let advice = "if two servers pass as the primary, both get connections, as with HAProxy: set \

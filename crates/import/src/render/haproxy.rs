@@ -48,6 +48,7 @@ pub(crate) fn service(service: &Service, source: IpNet, interface: Option<&Strin
     out.optional("on_move", pool.resets_spares.then_some("reset"));
     out.optional("primary_only", (pool.role == Some(DatabaseRole::Primary)).then_some(true));
     out.optional("replicas_only", (pool.role == Some(DatabaseRole::Replica)).then_some(true));
+    out.optional("may_be_empty", (pool.role == Some(DatabaseRole::Optional)).then_some(true));
     out.optional("log_connections", service.logs_connections.then_some(true));
 
     // A backend without a check would inherit the service's.

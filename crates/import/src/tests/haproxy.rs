@@ -676,6 +676,14 @@ fn shutdown_of_backup_sessions_becomes_on_move() {
         .notes(5, "on-marked-up");
 }
 
+#[test]
+fn synchronous_and_asynchronous_replicas_may_be_absent() {
+    for path in ["/sync", "/async?lag=1MB"] {
+        converted(&listen(&format!("option httpchk {path}"))).has("may_be_empty = true");
+    }
+    converted(&listen("option httpchk /replica")).lacks("may_be_empty");
+}
+
 proptest! {
     #[test]
     fn first_matching_rule_decides_for_every_client(

@@ -8,10 +8,11 @@ use phalanx_forwarder::{BackendKey, ServiceKey};
 
 use crate::Health;
 
-/// Returns the unhealthy backends that `primary_only` and `replicas_only` expect.
+/// Returns the unhealthy backends that a service's role expects.
 ///
 /// In a service for the primary, those are all of them while one backend is healthy. In a service for the replicas it is the
 /// primary: a host that is healthy in a service for the primary, or else the only backend that fails beside a healthy one.
+/// With `may_be_empty`, every failure is expected.
 pub fn expected_failures(
     services: &[ServiceSpec],
     health_of: impl Fn(&ServiceSpec, &BackendSpec) -> Option<Health>,
@@ -43,12 +44,18 @@ pub fn expected_failures(
             } else if failed.len() > 1 || !has_healthy {
                 continue;
             }
-        } else if !has_healthy {
+        } else if role == DatabaseRole::Primary && !has_healthy {
             continue;
         }
         expected.extend(failed.into_iter().map(|backend| (service.key(), backend)));
     }
     expected
+}
+
+/// Returns true if it is no problem that none of a service's regular backends is healthy. Their drains still are one.
+pub fn expects_vacancy(service: &ServiceSpec) -> bool {
+    service.role == Some(DatabaseRole::Optional)
+        && service.backends.iter().any(|backend| !backend.spare && backend.effective_weight() > 0)
 }
 
 #[cfg(test)]
@@ -102,5 +109,17 @@ mod tests {
             assert_eq!(found, expected, "{primary} {replicas}");
         }
         assert_eq!(judge([(None, "+--"), (None, "-++")]), ["+--", "-++"], "negative control");
+    }
+
+    #[test]
+    fn role_that_may_be_empty_expects_every_failure_but_no_drain() {
+        let optional = Some(DatabaseRole::Optional);
+        assert_eq!(judge([(optional, "-+-"), (optional, "---")]), ["e+e", "eee"]);
+        let mut service = checked().services.remove(0);
+        assert!(!expects_vacancy(&service));
+        service.role = optional;
+        assert!(expects_vacancy(&service));
+        service.backends.iter_mut().for_each(|backend| backend.drain = true);
+        assert!(!expects_vacancy(&service));
     }
 }

@@ -10,7 +10,7 @@ use phalanx_forwarder::BackendKey;
 use phalanx_status::history::event;
 use phalanx_status::host_events::{FEW_BACKENDS, Groups};
 use phalanx_status::{Code, Condition, EventKind, History, Problems, Reporter, Severity, condition, named};
-use phalanx_verdicts::{Finding, Health, HealthChange, HealthTable};
+use phalanx_verdicts::{Finding, Health, HealthChange, HealthTable, expects_vacancy};
 
 /// Reports the health of backends and services.
 pub(super) struct Report {
@@ -128,14 +128,16 @@ impl Report {
                     "service {service} has no healthy backend that takes new connections, so it fails open and uses the unhealthy ones; check that its backends are running and not drained"
                 );
                 conditions.push(condition!(about(Code::ServiceFailsOpen), Severity::Warning, "no healthy backend; failing open", detail, %service));
-            } else if health.uses_spares(key) && health.usable(spec).weights.iter().any(|weight| *weight > 0)
+            } else if health.uses_spares(key)
+                && !expects_vacancy(spec)
+                && health.usable(spec).weights.iter().any(|weight| *weight > 0)
             {
                 let detail = format!(
                     "service {service} has no usable regular backend, so new connections go to its spares; check that the regular backends are running and not drained"
                 );
                 conditions.push(condition!(about(Code::ServiceOnSpares), Severity::Warning, "spare backends in use", detail, %service));
             }
-            if health.refuses(key) {
+            if health.refuses(key) && !expects_vacancy(spec) {
                 let detail = format!(
                     "service {service} has no usable backend, so it refuses new connections; check that its backends are running and not drained"
                 );

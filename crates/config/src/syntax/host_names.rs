@@ -45,9 +45,12 @@ impl HostName {
             .as_ref()
             .map_err(|error| format!("cannot resolve {name} ({error}): correct it, or give an address"))?;
         let fits = |address: &&IpAddr| vip.is_none_or(|vip| vip.is_ipv4() == address.is_ipv4());
-        let mut addresses: BTreeSet<&IpAddr> = found.iter().filter(fits).collect();
+        // Debian's installer gives a machine's own name the address 127.0.1.1 in /etc/hosts.
+        let has_other = found.iter().any(|address| !address.is_loopback());
+        let candidates = || found.iter().filter(move |address| !(has_other && address.is_loopback()));
+        let mut addresses: BTreeSet<&IpAddr> = candidates().filter(fits).collect();
         if addresses.is_empty() {
-            addresses.extend(found);
+            addresses.extend(candidates());
         }
         match Vec::from_iter(addresses)[..] {
             [] => Err(format!("{name} has no address: correct it, or give an address")),
@@ -200,7 +203,7 @@ mod tests {
         let look_up = |host: &HostName| {
             assert!(asked.insert(host.0.clone()), "{host:?} is resolved twice");
             let addresses = match host.as_str() {
-                "app" => "fd00::21 10.0.1.21 10.0.1.21",
+                "app" => "127.0.1.1 fd00::21 10.0.1.21 10.0.1.21",
                 "pool" => "10.0.1.21 10.0.1.22",
                 _ => return Err(io::ErrorKind::NotFound.into()),
             };

@@ -121,6 +121,10 @@ impl<'a> Pools<'a> {
             let check = self.check(index, vip, server, notes)?;
             let (host, port) = endpoint(server)?;
             let address = match address(server, &host, vip, resolver, notes) {
+                Ok(address) if address.is_loopback() => {
+                    let why = "a server's name has only a loopback address on this machine: add its network address to /etc/hosts";
+                    return Err(server.line.obstacle(why));
+                }
                 Ok(address) if sockets.insert((address, port)) => address,
                 unusable => {
                     let why = unusable

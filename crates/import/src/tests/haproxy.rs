@@ -13,7 +13,7 @@ const PARTLY_REFUSED: &str = include_str!("fixtures/partly-refused.cfg");
 const PATRONI: &str = include_str!("fixtures/patroni.cfg");
 const REDIS: &str = include_str!("fixtures/redis.cfg");
 
-/// A host with a `keepalived.conf`, a list of clients and one name in DNS.
+/// A host with a `keepalived.conf`, a list of clients and some host names.
 struct Site;
 
 impl Files for Site {
@@ -32,7 +32,12 @@ impl Files for Site {
     }
 
     fn resolve(&self, name: &str) -> std::io::Result<Vec<IpAddr>> {
-        if name == "db" { Ok(vec![[10, 0, 1, 29].into()]) } else { NoFiles.resolve(name) }
+        match name {
+            "db" => Ok(vec![[10, 0, 1, 29].into()]),
+            "own" => Ok(vec![[127, 0, 1, 1].into(), [10, 0, 1, 28].into()]),
+            "unlisted" => Ok(vec![[127, 0, 1, 1].into()]),
+            _ => NoFiles.resolve(name),
+        }
     }
 }
 
@@ -682,6 +687,12 @@ fn synchronous_and_asynchronous_replicas_may_be_absent() {
         converted(&listen(&format!("option httpchk {path}"))).has("may_be_empty = true");
     }
     converted(&listen("option httpchk /replica")).lacks("may_be_empty");
+}
+
+#[test]
+fn loopback_address_of_a_name_is_ignored_beside_another() {
+    assert_eq!(converted(&listen("server t own:81")).backends(), ["10.0.1.28", "10.0.1.21"]);
+    assert_refused(&listen("server t unlisted:81"), "only a loopback address");
 }
 
 proptest! {

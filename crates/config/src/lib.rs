@@ -44,7 +44,7 @@ pub use host::environment::{Environment, Network, RouteInfo, System};
 pub use host::request_file::RequestFile;
 pub use host::source_address;
 pub use keys::ClusterKey;
-pub use lookalike_characters::{counted, printable, shown};
+pub use lookalike_characters::{counted, describe_non_ascii, lookalike, printable, shown};
 pub use model::address_role::AddressRole;
 pub use model::arp_limit::{arp_limit, count_ipv4_addresses, unlimited_arp_note};
 pub use model::backend_settings::{BackendDefinition, BackendSpec};

@@ -9,12 +9,12 @@ const MAX_VALUE_CHARS: usize = 80;
 const MAX_MESSAGE_CHARS: usize = 800;
 
 /// Describes the first lookalike or invisible character in `text`, and how to fix it.
-pub(super) fn lookalike(text: &str) -> Option<String> {
+pub fn lookalike(text: &str) -> Option<String> {
     text.chars().find_map(describe_character)
 }
 
 /// Like [`lookalike`], but falls back to the first non-ASCII character, which may resemble an ASCII one.
-pub(super) fn describe_non_ascii(text: &str) -> Option<String> {
+pub fn describe_non_ascii(text: &str) -> Option<String> {
     lookalike(text).or_else(|| {
         let foreign = text.chars().find(|character| !character.is_ascii())?;
         Some(format!("the character {foreign} ({}), which is not plain ASCII", code(foreign)))

@@ -101,7 +101,7 @@ pub fn configuration_files(directory: &Path) -> Vec<PathBuf> {
     Disk.find(&format!("{}/*.cfg", glob::Pattern::escape(&directory.to_string_lossy())))
 }
 
-/// Returns a file's text, with LF line endings. Bytes that are not UTF-8, as in the comments of old files, become U+FFFD.
+/// Returns a file's text, with LF line endings and without colour codes. Bytes that are not UTF-8, as in the comments of old files, become U+FFFD.
 pub(crate) fn decode(bytes: &[u8], file: &Location) -> Result<String, Refusal> {
     if bytes.len() > MAX_BYTES {
         let size = MAX_BYTES / 1_000_000;
@@ -115,9 +115,25 @@ pub(crate) fn decode(bytes: &[u8], file: &Location) -> Result<String, Refusal> {
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8_lossy(rest).into_owned(),
     };
-    let text = text.replace('\r', if text.contains('\n') { "" } else { "\n" });
+    let text = without_colours(&text.replace('\r', if text.contains('\n') { "" } else { "\n" }));
     match text.lines().position(|line| line.contains('\0')) {
         Some(index) => Err(file.at_line(index + 1).refuse("found a NUL byte: this is not a text file")),
         None => Ok(text),
     }
+}
+
+/// Removes the control sequences SGR and EL (ECMA-48), which `grep`, `bat` or `git` leave in a redirected output.
+fn without_colours(text: &str) -> String {
+    const INTRODUCER: &str = "\x1b[";
+    let mut parts = text.split(INTRODUCER);
+    let mut plain = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let after_parameters =
+            part.trim_start_matches(|next: char| next.is_ascii_digit() || next == ';' || next == ':');
+        match after_parameters.strip_prefix(['m', 'K']) {
+            Some(rest) => plain += rest,
+            None => plain.extend([INTRODUCER, part]),
+        }
+    }
+    plain
 }

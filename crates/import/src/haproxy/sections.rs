@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use phalanx_config::{describe_non_ascii, lookalike};
+
 use super::Obstacle;
 use super::conditionals::{Blocks, note_unset, refuse_unset};
 use super::keywords::is_among;
@@ -97,7 +99,11 @@ impl Section {
 
 /// Returns true if a text has a section of HAProxy's, and no block of keepalived's.
 pub(crate) fn is_haproxy(text: &str) -> bool {
-    let keywords = || text.lines().filter_map(|line| line.trim_start().split([' ', '\t', '#', '{']).next());
+    let keywords = || {
+        text.lines().filter_map(|line| {
+            line.trim_start().split(|next: char| next.is_whitespace() || next == '#' || next == '{').next()
+        })
+    };
     keywords().any(|word| matches!(word, "global" | "defaults" | "frontend" | "backend" | "listen"))
         && !keywords().any(|word| matches!(word, "global_defs" | "virtual_server" | "vrrp_instance"))
 }
@@ -142,6 +148,16 @@ pub(super) fn read(
         blocks.finish()?;
     }
     Ok(reader.sections)
+}
+
+/// Refuses a keyword with a character that HAProxy would refuse too. It may be the header of a section, which would be lost.
+fn refuse_garbled(keyword: &str, location: &Location) -> Result<(), Refusal> {
+    let control = keyword.chars().find(char::is_ascii_control);
+    let control = control.map(|found| format!("a control character (U+{:04X}): remove it", u32::from(found)));
+    match control.or_else(|| describe_non_ascii(keyword)) {
+        Some(found) => Err(location.refuse(format!("the first word of this line has {found}"))),
+        None => Ok(()),
+    }
 }
 
 fn may_restrict(line: &str) -> bool {
@@ -191,6 +207,7 @@ impl Reader {
     fn line(&mut self, words: Words, location: Location, notes: &mut Notes) -> Result<(), Refusal> {
         let Words { words, has_variable, has_secret, has_opaque_variable, unset, defaulted } = words;
         let keyword = words[0].as_str();
+        refuse_garbled(keyword, &location)?;
         let kind = match keyword {
             "defaults" => Some(Kind::Defaults),
             "frontend" => Some(Kind::Frontend),
@@ -202,6 +219,11 @@ impl Reader {
             return Ok(());
         }
         if keyword != "stats" && !keyword.starts_with("log") {
+            if let Some(found) =
+                words.iter().find_map(|word| lookalike(word)).filter(|_| keyword != "description")
+            {
+                notes.review_traffic(&location, format!("this line has {found}"));
+            }
             if let Some(name) = unset {
                 return Err(location
                     .refuse(format!("the variable {name} is not set: give it the value that HAProxy has")));
@@ -251,6 +273,11 @@ impl Reader {
                 notes.usual(location, keyword);
             }
             ("maxconn" | "maxconnrate" | "maxsessrate", Place::Global) => notes.usual(location, keyword),
+            ("bind" | "server" | "default_backend", Place::Global) => {
+                return Err(location.refuse(
+                    "this line is in the global section: is the header of its own section misspelled?",
+                ));
+            }
             (_, Place::Global | Place::Ignored) => {}
             (_, Place::Proxy) => return Ok(true),
             (_, Place::Nowhere) => {

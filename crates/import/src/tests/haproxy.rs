@@ -695,6 +695,32 @@ fn loopback_address_of_a_name_is_ignored_beside_another() {
     assert_refused(&listen("server t unlisted:81"), "only a loopback address");
 }
 
+#[test]
+fn colour_codes_change_nothing() {
+    for text in [API_SERVERS, PARTLY_REFUSED, PATRONI, REDIS] {
+        let coloured: Vec<String> =
+            text.lines().map(|line| format!("\x1b[38;5;2m\x1b[K{line}\x1b[m\n")).collect();
+        let (plain, other) = (converted(text), converted(&coloured.concat()));
+        assert_eq!((plain.toml, plain.notes), (other.toml, other.notes));
+    }
+}
+
+#[test]
+fn stray_character_is_named() {
+    for (header, cause) in [
+        ("\u{a0}listen a", "no-break space"),
+        ("listen\u{a0}a", "no-break space"),
+        ("\u{feff}listen a", "invisible character"),
+        ("\x1b(Blisten a", "control character"),
+        ("Listen a", "misspelled"),
+    ] {
+        assert_refused(&format!("{}global\n{header}\nbind :90\nserver t 10.0.1.22", listen("")), cause);
+    }
+    converted(&listen("option httpchk\u{a0}/up")).notes(5, "no-break space");
+    converted(&listen("http-check expect string “up”;option httpchk")).notes(5, "curly quote");
+    converted(&listen("description a – b # “c”")).is_silent_on("this line has");
+}
+
 proptest! {
     #[test]
     fn first_matching_rule_decides_for_every_client(

@@ -550,6 +550,8 @@ export interface LeaveOrder {
   force: boolean;
   /** Change nothing, and report what would happen to the current connections. Since version 0.4. */
   dry_run?: boolean;
+  /** Retire the cluster: the last member resets its connections, and none leaves a filter. Since version 0.9. */
+  reset?: boolean;
 }
 
 /** The request for `/v1/forget`. */

@@ -73,6 +73,9 @@ pub struct LeaveOrder {
     /// Change nothing, and report what would happen to the current connections. Since version 0.4.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
+    /// Retire the cluster: the last member resets its connections, and none leaves a filter. Since version 0.9.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub reset: bool,
 }
 
 /// The request for `/v1/forget`.

@@ -249,15 +249,20 @@ pub struct Leave {
     /// Leave even if no other member can take over the connections.
     #[arg(long)]
     force: bool,
+    /// Use this on every member to retire the cluster. The last member resets its connections, which then do not count as
+    /// broken. No member leaves a filter behind, so the hosts can serve the VIPs at once.
+    #[arg(long)]
+    reset: bool,
     #[command(flatten)]
     pub(crate) daemon: Daemon,
 }
 
 /// Asks the member to leave the cluster.
 pub(crate) async fn leave(leave: &Leave) -> anyhow::Result<ExitCode> {
-    let Leave { wait, dry_run, force, daemon } = leave;
+    let Leave { wait, dry_run, force, reset, daemon } = leave;
     let client = daemon.connection.for_action()?;
-    let request = post("/v1/leave").json(&LeaveOrder { wait: *wait, force: *force, dry_run: *dry_run })?;
+    let order = LeaveOrder { wait: *wait, force: *force, dry_run: *dry_run, reset: *reset };
+    let request = post("/v1/leave").json(&order)?;
     let process = match client.socket() {
         Some(socket) if *wait => Some(DaemonProcess::of(socket).await),
         _ => None,

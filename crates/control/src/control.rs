@@ -26,6 +26,7 @@ mod completed_handshakes;
 mod connection_log;
 mod dormant_flows;
 mod ended_flows;
+mod final_reset;
 mod flow_events;
 mod flow_eviction;
 mod flow_table_access;
@@ -64,6 +65,7 @@ pub use completed_handshakes::CompletedHandshakes;
 pub use connection_log::{ConnectionEnd, EndedConnection};
 pub use dormant_flows::DORMANT_FOR;
 use ended_flows::EndedFlows;
+use final_reset::FinalReset;
 use flow_eviction::Evictions;
 use flow_table_preallocation::Preallocation;
 use flush_pacing::FlushPacer;
@@ -221,7 +223,8 @@ pub enum Event {
 ///   [`poll_event`](Self::poll_event) until each returns `None`.
 /// - **Commands**: [`reconfigure`](Self::reconfigure), [`set_services`](Self::set_services),
 ///   [`set_usable`](Self::set_usable), [`set_failed`](Self::set_failed), [`set_keys`](Self::set_keys),
-///   [`set_peer_nat_replies`](Self::set_peer_nat_replies), [`begin_leave`](Self::begin_leave).
+///   [`set_peer_nat_replies`](Self::set_peer_nat_replies), [`begin_leave`](Self::begin_leave),
+///   [`begin_final_reset`](Self::begin_final_reset).
 pub struct Control {
     settings: Settings,
     planner: Planner,
@@ -245,6 +248,7 @@ pub struct Control {
     preallocation: Preallocation,
     cache_snapshot: Option<CacheSnapshot>,
     leave: Leave,
+    final_reset: FinalReset,
     /// Set until the first membership view if we resumed the flow and row tables of an earlier process: the boot number
     /// that they belong to.
     resumed: Option<u64>,
@@ -310,6 +314,7 @@ impl Control {
             preallocation: Preallocation::default(),
             cache_snapshot: None,
             leave: Leave::default(),
+            final_reset: FinalReset::default(),
             resumed: None,
             has_unreported_packets: false,
             events_lost: 0,

@@ -22,6 +22,10 @@ impl Actions<'_> {
         if is_leaving {
             return Ok(Done { done: format!("{name} is already leaving"), ..Done::default() });
         }
+        if resets_connections(order, self.view, self.local) {
+            let done = format!("{name} is leaving: it will exit once it has reset its connections");
+            return Ok(Done { done, ..Done::default() });
+        }
         if !order.force {
             if !has_successor(self.view, self.local) {
                 let reason = format!(
@@ -43,6 +47,11 @@ impl Actions<'_> {
             format!("{name} is leaving: it will exit once its connections have moved to other members");
         Ok(Done { done, ..Done::default() })
     }
+}
+
+/// Returns true if member `local` resets its connections for this order, instead of handing them over.
+pub fn resets_connections(order: &LeaveOrder, view: &View, local: MemberId) -> bool {
+    order.reset && !has_successor(view, local)
 }
 
 /// Returns true if another live member can take over the flows of member `local`.

@@ -439,6 +439,14 @@ fn leave_that_would_break_connections_needs_force() {
             cluster.actions().check_leave(&order, is_leaving, vip_risk.map(str::to_owned))
         });
     }
+    for (members, reset, expected) in [(".", true, true), (".", false, false), ("..", true, false)] {
+        let cluster = Cluster::new("...", members);
+        let actions = cluster.actions();
+        let order = LeaveOrder { reset, ..LeaveOrder::default() };
+        assert_eq!(leave::resets_connections(&order, actions.view, actions.local), expected);
+        let vip_risk = Some("no other member can advertise the VIP".to_owned());
+        assert_eq!(actions.check_leave(&order, false, vip_risk).is_ok(), expected);
+    }
     for (members, is_node, expected) in [(".", true, true), (".", false, false), ("..", true, false)] {
         assert_eq!(leave::exits_at_once(&Cluster::new("...", members).view, is_node), expected);
     }

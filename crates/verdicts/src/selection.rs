@@ -17,7 +17,7 @@ use phalanx_control::{Control, FailedBackends};
 use phalanx_flow::{BackendId, RankedBackend};
 use phalanx_forwarder::ServiceKey;
 
-pub use self::database_roles::expected_failures;
+pub use self::database_roles::{expected_failures, expects_vacancy};
 pub use self::health_table::HealthTable;
 use self::silent_sites::{leave_out, leave_out_lost_sites};
 pub use self::site_preference::prefers_site;
@@ -106,6 +106,9 @@ impl Selection {
 
     /// Passes the selection and each service's `failed` backends to the packet path.
     pub fn install(&self, now: Instant, failed: &[FailedBackends], core: &mut Control) {
+        if core.has_begun_final_reset() {
+            return;
+        }
         // A backend's evictions must end before it gets new connections.
         core.end_evictions(failed);
         if !core.planner().slots_that_would_change(&self.usable).is_empty() {

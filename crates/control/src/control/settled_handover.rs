@@ -17,7 +17,9 @@ impl Control {
         } else {
             self.calm_since = None;
         }
-        self.planner.set_settled(self.calm_since.is_some_and(|since| now >= since + CALM_FOR))
+        let has_been_calm = self.calm_since.is_some_and(|since| now >= since + CALM_FOR);
+        // The final reset ends every connection, so no record is worth waiting for.
+        self.planner.set_settled(has_been_calm || self.has_begun_final_reset())
     }
 
     /// Whether all members use the same row table and answer, and no change or merge is pending.

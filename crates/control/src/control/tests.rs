@@ -32,6 +32,7 @@ mod clock_skew;
 mod connection_log;
 mod dormant_flows;
 mod failed_backends;
+mod final_reset;
 mod handover;
 mod held_sources;
 mod missing_member;

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::Control;
 
-const TASKS: [fn(&mut Control, Instant); 14] = [
+const TASKS: [fn(&mut Control, Instant); 15] = [
     Control::report_if_due,
     |control, _| control.report_if_preallocated(),
     Control::read_counters_if_due,
@@ -17,6 +17,7 @@ const TASKS: [fn(&mut Control, Instant); 14] = [
     Control::forget_cached_if_due,
     Control::forget_backends_if_due,
     Control::leave_if_due,
+    Control::advance_final_reset,
     Control::evict_flows_if_due,
     |control, now| control.with_context(now, |_, source_nat, context| source_nat.handle_timeout(context)),
 ];

@@ -235,6 +235,11 @@ impl ControlDriver {
             {
                 return self.shut_down(Ended::LEFT).await;
             }
+            // The answers to the probes must arrive, so the member withdraws its addresses only after the reset.
+            if self.core.has_finished_final_reset() {
+                self.request_leave();
+                return self.shut_down(Ended::LEFT).await;
+            }
         }
     }
 
@@ -271,7 +276,9 @@ impl ControlDriver {
         self.forwarder.set_lease_grace(Duration::ZERO);
         // Routers go on sending for a while. Without a filter, the kernel would route those packets back, or reset
         // connections that other members now serve.
-        if let Ended::Left { dropping_for, .. } = &mut ended {
+        if let Ended::Left { dropping_for, .. } = &mut ended
+            && !self.leave.retires_cluster
+        {
             let plan = self.core.planner().plan();
             let peers = self.next_hops.l2_peers();
             if self.state.file().node_name().is_none() {

@@ -83,6 +83,11 @@ impl Cluster {
                 let to_client = self.follow(std::slice::from_ref(second)).to_client;
                 Left { to_client, ..self.follow(std::slice::from_ref(first)) }
             }
+            // An evicted flow's client gets one RST, and its server two.
+            [client, server, _] => {
+                let to_client = self.follow(std::slice::from_ref(client)).to_client;
+                Left { to_client, ..self.follow(std::slice::from_ref(server)) }
+            }
             _ => panic!("{outputs:?}"),
         }
     }

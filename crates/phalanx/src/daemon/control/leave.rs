@@ -31,6 +31,10 @@ pub(crate) struct Leave {
     pub(super) is_hurried: bool,
     /// The member leaves in order to start again with this address.
     pub(super) moves_to: Option<IpAddr>,
+    /// The operator retires the whole cluster, so the host must receive the VIPs' packets as soon as the member exits.
+    pub(super) retires_cluster: bool,
+    /// The number of connections that were open when the member began to reset them.
+    reset: Option<u64>,
     /// The VIPs that no other member could advertise when this one withdrew them.
     abandoned_vips: BTreeSet<IpAddr>,
     /// The admin API clients that wait for the result.
@@ -58,6 +62,14 @@ impl Leave {
         self.waiters.push(reply);
     }
 
+    /// Begins to reset the connections of the last member.
+    pub(super) fn begin_reset(&mut self, file: &Config, core: &mut Control, forwarder: &dyn Forwarder) {
+        let connections = self.count_broken(file, core, forwarder);
+        tracing::info!(connections, "leaving the cluster; resetting all connections");
+        self.reset = Some(connections);
+        core.begin_final_reset(Instant::now());
+    }
+
     /// Handles the withdrawal of the VIPs. `before` is what the member advertised until then, and `is_withdrawing` is
     /// true while routers may still send to it.
     pub(super) fn handle_withdrawn(
@@ -80,10 +92,12 @@ impl Leave {
     }
 
     /// Counts the connections that break when this member exits, because no other member has acknowledged their
-    /// records. Returns 0 without counting if it has a successor, and no client waits for the result.
+    /// records. Returns 0 without counting if it has a successor, and no client waits for the result. Connections
+    /// that the operator has had reset do not count.
     pub(super) fn count_broken(&self, file: &Config, core: &Control, forwarder: &dyn Forwarder) -> u64 {
         let is_last = !has_successor(core.view(), file.member.id);
-        if !is_last && self.waiters.is_empty() {
+        let is_unwatched = !is_last && self.waiters.is_empty();
+        if is_unwatched || self.reset.is_some() {
             return 0;
         }
         let replicator = core.replicator();
@@ -108,6 +122,10 @@ impl Leave {
     pub(super) fn notify_waiters(self, name: &str, has_successor: bool, broken: u64, keeps_maps: bool) {
         let is_abandoned = !self.abandoned_vips.is_empty() && has_successor;
         let done = match broken {
+            _ if let Some(reset) = self.reset => {
+                let connections = counted(reset as usize, "connection", "connections");
+                format!("{name} has left the cluster, and has reset {connections}")
+            }
             _ if is_abandoned => {
                 let connections = counted(broken as usize, "connection broke", "connections broke");
                 format!("{name} has left the cluster; no other member advertises its VIPs, and {connections}")

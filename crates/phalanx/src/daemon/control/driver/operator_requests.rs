@@ -18,6 +18,7 @@ use crate::daemon::operator_request::{FlowFacts, Reply, Request};
 use crate::daemon::peer_rpc;
 use crate::daemon::policy::actions::Actions;
 use crate::daemon::policy::ejection;
+use crate::daemon::policy::leave::resets_connections;
 use crate::daemon::reconcile::NewSource;
 use crate::daemon::status::Rehearsal;
 
@@ -177,12 +178,17 @@ impl ControlDriver {
 
     /// Validates an operator's leave, and begins it unless it is a dry run or has begun already.
     fn order_leave(&mut self, order: &LeaveOrder) -> Result<Done, Refusal> {
-        let is_leaving = self.leave.sequence.is_requested();
+        let is_leaving = self.leave.sequence.is_requested() || self.core.has_begun_final_reset();
         let done =
             self.actions().check_leave(order, is_leaving, self.shared.advertiser.current().loss_risk())?;
         let begins = !is_leaving && !order.dry_run;
         if begins {
-            self.request_leave();
+            self.leave.retires_cluster = order.reset;
+            if resets_connections(order, self.core.view(), self.state.file().member.id) {
+                self.leave.begin_reset(self.state.file(), &mut self.core, &*self.forwarder);
+            } else {
+                self.request_leave();
+            }
         }
         Ok(Done { changed: Some(begins), ..done })
     }

@@ -77,7 +77,11 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("phalanx-import", &["phalanx-config"]),
     ("phalanx-kubernetes", &["phalanx-config", "phalanx-flow"]),
     ("phalanx-commands", &["phalanx-admin", "phalanx-config"]),
-    ("phalanx-status", &["phalanx-admin", "phalanx-flow", "phalanx-forwarder", "phalanx-membership"]),
+    ("phalanx-findings", &["phalanx-admin", "phalanx-flow", "phalanx-forwarder", "phalanx-membership"]),
+    (
+        "phalanx-status",
+        &["phalanx-admin", "phalanx-findings", "phalanx-flow", "phalanx-forwarder", "phalanx-membership"],
+    ),
     (
         "phalanx-host",
         &[
@@ -151,15 +155,14 @@ const ARROWS: &[(&str, &[&str])] = &[
         "phalanx-policy",
         &[
             "phalanx-admin",
-            "phalanx-advertise",
+            "phalanx-bgp",
             "phalanx-config",
             "phalanx-control",
+            "phalanx-findings",
             "phalanx-flow",
             "phalanx-forwarder",
-            "phalanx-verdicts",
             "phalanx-membership",
-            "phalanx-services",
-            "phalanx-status",
+            "phalanx-verdicts",
         ],
     ),
     (
@@ -214,6 +217,8 @@ const CORES: &[&str] = &[
     "phalanx-fitness",
     "phalanx-verdicts",
     "phalanx-bgp",
+    "phalanx-findings",
+    "phalanx-policy",
 ];
 
 /// Crates that a core crate must not depend on, even for tests.

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use phalanx_config::{Config, EffectiveServices, Placement};
+use phalanx_config::{Config, EffectiveServices, Placements};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_membership::{ClusterView, MemberView};
@@ -47,9 +47,6 @@ const OFFER_PATIENCE: Duration = Duration::from_secs(5);
 
 /// The withdrawal reason of a VIP that a reload has removed.
 pub(crate) const UNUSED_VIP: &str = "no service uses it any more";
-
-/// The VIPs that only Kubernetes Services have or whose services name an interface, each with where this member may advertise it.
-pub type Placements = BTreeMap<IpAddr, Placement>;
 
 /// The source of this member's [`Advertisements`].
 pub struct Advertiser {

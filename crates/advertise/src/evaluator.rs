@@ -20,13 +20,13 @@ use crate::first_election::FirstElections;
 use crate::gateway_groups::Groups;
 use crate::handicap::Handicaps;
 use crate::hook_state::HookOffer;
-use crate::member_servers::{OwnServer, ServerOffer, ServerState, Situation};
+use crate::member_servers::{OwnServer, ServerOffer, Situation};
 use crate::router_evidence::{RouterEvidence, RouterTests};
 use crate::takeover_delay::{self, Delayed, Takeovers};
 use crate::trackers::PriorityChange;
 use crate::vip_offer::{Gateways, Member, Offer, VipOffer};
 use crate::vip_state::{Facts, Link, Method, Peerings, Reason, VipEvent, VipState, can_advertise};
-use crate::{BetterServed, Fitness, Placements, StepDownCause};
+use crate::{BetterServed, Fitness, Placements, ServerState, StepDownCause};
 
 /// Everything that determines which VIPs this member advertises.
 #[derive(Debug, Default)]

@@ -11,37 +11,13 @@ use std::time::Duration;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_membership::Digest;
+use phalanx_verdicts::ServerState;
 use serde::{Deserialize, Serialize};
 
 use crate::takeover_delay::Delayed;
 use crate::trackers::PriorityChange;
 use crate::vip_offer::{Member, VipOffer, octets};
 use crate::vip_state::Link;
-
-/// The state of a member's server for one service. This is a wire format.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ServerState {
-    /// The service has no health check.
-    Unchecked,
-    /// The check has not decided yet.
-    Undecided {
-        /// The server takes new connections meanwhile.
-        in_use: bool,
-    },
-    /// The server passes its check.
-    Healthy,
-    /// The server fails its check, for this reason.
-    Unhealthy(String),
-    /// Clients cannot use the server, whatever its check says, for this reason.
-    Unreachable(String),
-}
-
-impl ServerState {
-    /// Returns true if the server can take new connections.
-    pub const fn is_usable(&self) -> bool {
-        matches!(self, Self::Unchecked | Self::Healthy | Self::Undecided { in_use: true })
-    }
-}
 
 /// This member's server for one service.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -15,8 +15,9 @@ use phalanx_membership::{Digest, MAX_EXCEPTIONS, MemberState, MemberView, OfferS
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::Fitness;
+use crate::ServerState;
 use crate::hook_state::HookOffer;
-use crate::member_servers::{Claim, ServerOffer, ServerState};
+use crate::member_servers::{Claim, ServerOffer};
 use crate::router_evidence::RouterTests;
 
 /// The VIPs that one member can advertise. This is a wire format.

@@ -16,7 +16,6 @@ use std::fmt;
 use std::net::IpAddr;
 
 use phalanx_bgp::Families;
-use phalanx_config::PoolAdvertising;
 use phalanx_fitness::routers::RouterPath;
 use phalanx_flow::MemberId;
 use phalanx_status::named;
@@ -93,17 +92,6 @@ pub(crate) struct Peerings {
     pub(crate) peers: BTreeMap<String, Families>,
     /// This member leaves a session to another daemon on its host.
     pub(crate) yields: bool,
-}
-
-/// How a Kubernetes Service's address may be advertised.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Restriction {
-    /// The choice of its pool.
-    pub methods: PoolAdvertising,
-    /// The only BGP peers that get it, unless this is empty.
-    pub peers: Vec<String>,
-    /// None of its Services has a serving endpoint, so routers should use another site.
-    pub lacks_endpoints: bool,
 }
 
 impl Peerings {

@@ -70,6 +70,16 @@ pub enum OverrideValue {
     Block,
 }
 
+/// Formats an override's value as the admin API shows it.
+pub fn format_value(value: OverrideValue) -> String {
+    match value {
+        OverrideValue::File => "no override".to_owned(),
+        OverrideValue::Block => "block".to_owned(),
+        OverrideValue::Drain => "drain".to_owned(),
+        OverrideValue::Weight(weight) => format!("weight {weight}"),
+    }
+}
+
 /// Orders the records of one subject, identically on every member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Version {

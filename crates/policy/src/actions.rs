@@ -3,18 +3,16 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_admin::{Done, Order, Refusal};
-use phalanx_advertise::Advertisements;
+use phalanx_admin::{Done, Order, Refusal, VipStatus};
 use phalanx_config::{MAX_WEIGHT, Protocol, ServiceSpec};
 use phalanx_control::overrides::{
     Cause, MAX_DURATION, Override, OverrideExchange, OverrideRequest, OverrideValue, Subject, operator,
 };
+use phalanx_findings::named;
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::BackendKey;
 use phalanx_membership::{ClusterView, View};
-use phalanx_services::Effective;
-use phalanx_status::named;
 use phalanx_verdicts::HealthTable;
 
 use super::name_lookup;
@@ -58,8 +56,14 @@ pub struct Actions<'a> {
     pub cluster: Arc<ClusterView>,
     /// Each site has its own row table.
     pub has_local_sites: bool,
-    /// The services in force.
-    pub effective: &'a Effective,
+    /// This member's site.
+    pub site: &'a str,
+    /// The services in force at all sites, with the overrides applied.
+    pub services: &'a [ServiceSpec],
+    /// The same services without overrides.
+    pub configured_services: &'a [ServiceSpec],
+    /// This member's weight without overrides.
+    pub configured_weight: u32,
     /// The overrides in force.
     pub exchange: &'a OverrideExchange,
     /// This member's results of the checks.
@@ -71,16 +75,17 @@ pub struct Actions<'a> {
 }
 
 impl Actions<'_> {
-    /// Returns the overrides for `phalanx drain`, and its result.
+    /// Returns the overrides for `phalanx drain`, and its result. `vips` lists who advertises each VIP, which only a
+    /// site's drain needs.
     pub fn prepare_drain(
         &self,
         order: &Order,
-        vips: &Advertisements,
+        vips: impl FnOnce() -> Vec<VipStatus>,
     ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         refuse_keep_weight(order)?;
         refuse_keep_others_without_host(order)?;
         if let Some(site) = &order.site {
-            return self.prepare_site_drain(order, site, vips);
+            return self.prepare_site_drain(order, site, &vips());
         }
         refuse_if(order.weight.is_some(), "weight", "a drain takes no weight; omit it")?;
         self.prepare_override(order, OverrideValue::Drain)
@@ -192,8 +197,7 @@ impl Actions<'_> {
         let takes_none = takes_none(value);
         let done = match target {
             Target::Member(id) => {
-                let has_server =
-                    self.effective.services.iter().any(|service| service.server_of(*id).is_some());
+                let has_server = self.services.iter().any(|service| service.server_of(*id).is_some());
                 refuse_if(
                     deadline.is_some() && !has_server,
                     "deadline_ms",
@@ -215,10 +219,7 @@ impl Actions<'_> {
                             "{name} is draining: its VIPs are moving to other members, and its server gets no new \
                              connections{}; existing ones continue{}",
                             drain_exception(
-                                self.effective
-                                    .services
-                                    .iter()
-                                    .filter(|service| service.server_of(*id).is_some())
+                                self.services.iter().filter(|service| service.server_of(*id).is_some())
                             ),
                             until.unwrap_or_default()
                         )
@@ -339,7 +340,7 @@ impl Actions<'_> {
             "host",
             "a host stands for its backends in all services; omit the backend, service and member",
         )?;
-        let found = name_lookup::host(&self.effective.services, host)?;
+        let found = name_lookup::host(self.services, host)?;
         Ok(found.into_iter().map(|(service, backends)| Target::Backends(service, backends)).collect())
     }
 
@@ -359,7 +360,7 @@ impl Actions<'_> {
             }
             (None, Some(backend)) => {
                 let (service, backends) =
-                    name_lookup::backends(&self.effective.services, order.service.as_deref(), backend)
+                    name_lookup::backends(self.services, order.service.as_deref(), backend)
                         .map_err(|refusal| name_lookup::suggest_member(refusal, &self.cluster, backend))?;
                 Ok(Target::Backends(service, backends))
             }
@@ -370,7 +371,7 @@ impl Actions<'_> {
     /// Refuses to drain the last usable backends of a service.
     fn refuse_last_backend(&self, service: &ServiceSpec, backends: &[BackendKey]) -> Result<(), Refusal> {
         // The backends of other sites are no substitute if this site cannot use them.
-        let share = self.effective.configured.own_share(service);
+        let share = if self.has_local_sites { service.share_of(self.site) } else { None };
         let share = share.filter(|share| share.backends.iter().any(|one| backends.contains(&one.key())));
         let service = share.as_ref().unwrap_or(service);
         let has_other = |healthy: bool| {
@@ -465,7 +466,7 @@ impl Actions<'_> {
 
     /// Refuses to take out the member that has the last usable server of a service.
     pub(super) fn refuse_last_server(&self, id: MemberId) -> Result<(), Refusal> {
-        let Some(service) = served_only_by(id, self.effective.services.iter(), self.health) else {
+        let Some(service) = served_only_by(id, self.services.iter(), self.health) else {
             return Ok(());
         };
         let name = self.name_of(id);

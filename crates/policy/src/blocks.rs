@@ -20,11 +20,8 @@ impl Actions<'_> {
     pub fn prepare_block(&self, order: &BlockOrder) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         let prefix = prefix(order)?;
         let lasts = validated_duration(order.for_ms, "for_ms")?;
-        let service = order
-            .service
-            .as_ref()
-            .map(|name| name_lookup::service(&self.effective.services, name))
-            .transpose()?;
+        let service =
+            order.service.as_ref().map(|name| name_lookup::service(self.services, name)).transpose()?;
         if let Some(service) = service.filter(|service| service.address.is_ipv4() != prefix.addr().is_ipv4())
         {
             let message = format!(
@@ -89,8 +86,7 @@ impl Actions<'_> {
         let was_blocked = !named.is_empty();
         if !was_blocked {
             // A member that is cut off may have the block.
-            let service =
-                order.service.as_ref().map(|name| name_lookup::service(&self.effective.services, name));
+            let service = order.service.as_ref().map(|name| name_lookup::service(self.services, name));
             named.push(Block { service: service.transpose()?.map(ServiceSpec::key), prefix });
         }
         let (scope, name) = (named[0].service, overrides.describe(&Subject::Block(named[0])));
@@ -130,10 +126,7 @@ impl Actions<'_> {
 
     /// Iterates over the services that a block applies to.
     fn services_of(&self, block: Block) -> impl Iterator<Item = &ServiceSpec> {
-        self.effective
-            .services
-            .iter()
-            .filter(move |service| block.service.is_none_or(|key| key == service.key()))
+        self.services.iter().filter(move |service| block.service.is_none_or(|key| key == service.key()))
     }
 
     /// Returns why a block is probably a mistake, as the rest of a sentence that begins with its prefix.

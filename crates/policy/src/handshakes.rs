@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use phalanx_config::{BackendSpec, ServiceSpec};
 use phalanx_control::overrides::Overrides;
+use phalanx_findings::handshakes::{Evidence, Verdict, judge, judge_share};
+use phalanx_findings::{ServiceBackend, named};
 use phalanx_flow::{MemberId, Method};
 use phalanx_forwarder::{BackendKey, ServiceKey};
-use phalanx_status::handshakes::{Evidence, Verdict, judge, judge_share};
-use phalanx_status::{ServiceBackend, named};
 
 use super::ejection::is_ejected;
 

@@ -2,6 +2,7 @@
 
 pub mod actions;
 mod blocks;
+pub mod configured_value;
 pub mod ejection;
 pub mod gossiped_weight;
 pub mod handshakes;
@@ -11,7 +12,6 @@ pub mod lost_members;
 pub mod membership_rounds;
 pub mod name_lookup;
 pub mod pins;
-pub mod placements;
 pub mod planned_withdrawal;
 pub mod rebalance;
 pub mod server_roles;
@@ -29,3 +29,9 @@ mod undrain;
 
 #[cfg(test)]
 mod tests;
+
+#[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "an Instant has no other constructor")]
+fn test_epoch() -> std::time::Instant {
+    std::time::Instant::now()
+}

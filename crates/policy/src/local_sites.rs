@@ -1,8 +1,8 @@
 //! Decides whether a running member may change to `owner_site = "local"`, with which each site forwards on its own.
 
 use phalanx_config::{Config, ServiceSpec};
+use phalanx_findings::named;
 use phalanx_membership::{Release, View};
-use phalanx_status::named;
 
 /// Returns what the operator has to do first. `file` has the settings that would be in force after the reload.
 pub fn obstacle(file: &Config, applied: &[ServiceSpec], view: &View) -> Option<String> {

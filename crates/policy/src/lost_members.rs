@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use phalanx_admin::{Done, Refusal};
+use phalanx_findings::named;
 use phalanx_flow::MemberId;
 use phalanx_membership::{ClusterView, MemberState};
-use phalanx_status::named;
 
 /// How long a dead member stays listed if nothing replaces it.
 const LOST_KEPT: Duration = Duration::from_secs(24 * 3600);

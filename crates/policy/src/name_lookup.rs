@@ -7,10 +7,10 @@ use std::time::Instant;
 use phalanx_admin::{Order, Refusal};
 use phalanx_config::{BackendSpec, ServiceSpec, shown};
 use phalanx_control::overrides::{Overrides, Subject};
+use phalanx_findings::named;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::{BackendKey, Block};
 use phalanx_membership::{ClusterView, MemberView};
-use phalanx_status::named;
 
 /// The maximum number of backend or member names in one message. The table of services shows all of them.
 const LISTED: usize = 12;
@@ -271,7 +271,7 @@ mod tests {
 
     #[test]
     fn removed_subject_is_found_by_its_override() {
-        let now = Instant::now();
+        let now = crate::test_epoch();
         let mut overrides = Overrides::default();
         let web = services()[0].key();
         let dns = phalanx_forwarder::ServiceKey { port: 53, ..web };

@@ -8,9 +8,9 @@ use phalanx_admin::ServiceSource;
 use phalanx_config::{BackendSpec, ServiceSpec};
 use phalanx_control::PinCounts;
 use phalanx_control::overrides::{Overrides, Subject};
+use phalanx_findings::{Code, Condition, Severity, condition};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::plan::SLOTS;
-use phalanx_status::{Code, Condition, Severity, condition};
 
 /// Returns the backends that lose their pinned clients while they take no new connections, even if they are healthy.
 ///
@@ -44,7 +44,7 @@ pub fn conditions(services: &[ServiceSpec], counts: &PinCounts) -> Vec<Condition
                 "{percent} % of the hash slots of service {service} are pinned, so a new backend gets few clients, and a \
                  drain may never finish; shorten or remove affinity_timeout"
             );
-            let about = (Code::MostSlotsPinned, phalanx_status::Subject::service(service));
+            let about = (Code::MostSlotsPinned, phalanx_findings::Subject::service(service));
             condition!(about, Severity::Warning, "most hash slots are pinned", detail, %service)
         })
     };
@@ -74,7 +74,7 @@ mod tests {
             service.backends.truncate(1);
             service.backends[0].drain = drain;
             service.backends[0].spare = spare;
-            let unpinned = unpinned(Instant::now(), &service, source, &Overrides::default());
+            let unpinned = unpinned(crate::test_epoch(), &service, source, &Overrides::default());
             assert_eq!(!unpinned.is_empty(), is_unpinned, "{drain} {spare} {source:?}");
         }
     }

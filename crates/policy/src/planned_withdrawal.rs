@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use phalanx_advertise::Shutdown;
+use phalanx_bgp::Shutdown;
 use phalanx_flow::decide::Outcome;
 use phalanx_forwarder::Counters;
 
@@ -124,7 +124,7 @@ mod tests {
     /// Runs a wait from second 20, with a packet in the seconds that `arrives` selects. Returns after how many seconds its second
     /// stage begins, and when and why it ends.
     fn wait(has_successor: bool, arrives: impl Fn(u64) -> bool) -> (u64, u64, WaitEnd) {
-        let start = Instant::now();
+        let start = crate::test_epoch();
         let at = |second| start + Duration::from_secs(second);
         let mut traffic = ClientTraffic::default();
         let mut wait = Wait::new(at(20));
@@ -155,7 +155,7 @@ mod tests {
 
     #[test]
     fn hand_offs_from_other_members_are_not_client_traffic() {
-        let now = Instant::now();
+        let now = crate::test_epoch();
         let mut traffic = ClientTraffic::default();
         let mut counters = Counters::default();
         traffic.handle_counters(now, &counters);

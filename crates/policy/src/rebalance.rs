@@ -8,8 +8,8 @@ use std::time::Duration;
 use phalanx_admin::{BackendShare, Done, Rebalance, RebalanceOrder, Refusal, rough_duration};
 use phalanx_config::{OwnerSite, Protocol, ServiceSpec, counted};
 use phalanx_control::rebalance::{Plan, Victims};
+use phalanx_findings::named;
 use phalanx_flow::MemberId;
-use phalanx_status::named;
 
 /// Returns the service that `order` names, and the flows that are worth evicting in it.
 pub fn target<'a>(

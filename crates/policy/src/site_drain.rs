@@ -2,13 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use phalanx_admin::{Done, Order, Refusal};
-use phalanx_advertise::Advertisements;
+use phalanx_admin::{Done, Order, Refusal, VipStatus};
 use phalanx_config::shown;
 use phalanx_control::overrides::{OverrideRequest, OverrideValue, Subject, operator};
+use phalanx_findings::named;
 use phalanx_flow::member::Liveness;
 use phalanx_membership::{MemberView, Release};
-use phalanx_status::named;
 
 use super::actions::{Actions, FORCE_HINT, refuse_if, validated_duration};
 use super::name_lookup;
@@ -18,7 +17,7 @@ type Prepared = Result<(Vec<OverrideRequest>, Done), Refusal>;
 impl Actions<'_> {
     /// Returns the override for `phalanx drain --site`, and its result. Without `force`, it refuses to drain an
     /// unreachable site, or one that clients still need.
-    pub(super) fn prepare_site_drain(&self, order: &Order, site: &str, vips: &Advertisements) -> Prepared {
+    pub(super) fn prepare_site_drain(&self, order: &Order, site: &str, vips: &[VipStatus]) -> Prepared {
         refuse_other_fields(order)?;
         let lasts = validated_duration(order.for_ms, "for_ms")?;
         let members = self.members_at(site)?;
@@ -99,12 +98,7 @@ impl Actions<'_> {
 
     /// Returns the warnings about clients that a withdrawn route does not move. Only DNS or another poller of
     /// `/healthz/services/NAME` can move them.
-    fn warnings_for_pollers(
-        &self,
-        site: &str,
-        members: &[&MemberView],
-        vips: &Advertisements,
-    ) -> Vec<String> {
+    fn warnings_for_pollers(&self, site: &str, members: &[&MemberView], vips: &[VipStatus]) -> Vec<String> {
         let mut warnings = Vec::new();
         let is_left = |member: &MemberView| {
             let other = &member.metadata.site;
@@ -115,8 +109,7 @@ impl Actions<'_> {
                 "site {site} is the last undrained site that this member reaches, so pollers of /healthz/services/NAME may find no site"
             ));
         }
-        let statuses = vips.statuses_of_all_sites(&self.effective.services);
-        if statuses.iter().any(|vip| members.iter().any(|member| vip.answered_by == Some(member.id.0))) {
+        if vips.iter().any(|vip| members.iter().any(|member| vip.answered_by == Some(member.id.0))) {
             warnings.push(format!(
                 "site {site} keeps the VIPs for which it answers ARP or NDP; only pollers of /healthz/services/NAME, such as a \
                  DNS server, will move their clients"
@@ -127,7 +120,7 @@ impl Actions<'_> {
 
     /// Returns why draining `site` would cut clients off, or `None` if it is safe. It is unsafe if no other site could
     /// own the connections, or if a VIP that has a route now would be left without one.
-    fn risk_of_draining(&self, site: &str, vips: &Advertisements) -> Option<String> {
+    fn risk_of_draining(&self, site: &str, vips: &[VipStatus]) -> Option<String> {
         let (now, overrides) = (self.now, self.exchange.overrides());
         // The members of a site that was just drained may not have gossiped that yet.
         let stays = |member: &MemberView| {
@@ -142,7 +135,7 @@ impl Actions<'_> {
         }
         let is_kept =
             |id: &u32| self.cluster.members.iter().any(|member| member.id.0 == *id && stays(member));
-        let mut statuses = vips.statuses_of_all_sites(&self.effective.services).into_iter().filter(|vip| {
+        let mut statuses = vips.iter().filter(|vip| {
             // No other site needs a site's own source prefix.
             !self.has_local_sites || vip.source_prefix.is_none()
         });

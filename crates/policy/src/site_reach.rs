@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use phalanx_admin::{ClusterProblem, SiteLink, SiteStatus};
 use phalanx_config::{OwnerSite, ServiceSpec};
+use phalanx_findings::{Code, Condition, Severity, Subject, condition, named};
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::BackendKey;
-use phalanx_status::{Code, Condition, Severity, Subject, condition, named};
 
 use super::name_lookup::list;
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use phalanx_config::ServiceSpec;
 use phalanx_control::SourceUsage;
+use phalanx_findings::{Code, Condition, Severity, Subject, condition};
 use phalanx_flow::BackendId;
-use phalanx_status::{Code, Condition, Severity, Subject, condition};
 
 /// Returns a condition for each backend that has half of its sources in use. It is critical once members drop SYNs.
 pub fn conditions(services: &[ServiceSpec], usage: &BTreeMap<BackendId, SourceUsage>) -> Vec<Condition> {

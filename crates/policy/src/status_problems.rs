@@ -5,15 +5,14 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant, SystemTime};
 
 use phalanx_admin::LaggingMember;
-use phalanx_advertise::ServerState;
 use phalanx_config::ServiceSpec;
 use phalanx_control::overrides::{self, Overrides};
+use phalanx_findings::host_events::{FEW_BACKENDS, SETTLE_TIME};
+use phalanx_findings::{Code, Condition, Severity, Subject, condition, named};
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::{BackendKey, ServiceKey};
 use phalanx_membership::{Release, View};
-use phalanx_status::host_events::{FEW_BACKENDS, SETTLE_TIME};
-use phalanx_status::{Code, Condition, Severity, Subject, condition, named};
-use phalanx_verdicts::{Health, HealthTable, expected_failures};
+use phalanx_verdicts::{Health, HealthTable, ServerState, expected_failures};
 
 /// A certificate that expires within this time is a problem.
 const CERTIFICATE_NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
@@ -32,7 +31,7 @@ pub struct Snapshot<'a> {
     pub health: &'a HealthTable,
     /// The member leaves its flows to a peer, and so picks no backends.
     pub defers: bool,
-    /// See [`phalanx_status::Readiness::faults`].
+    /// See `Readiness::faults` in the crate `status`.
     pub faults: Vec<(Code, String)>,
     /// The VIPs that are not advertised, each with the reason.
     pub unadvertised: Vec<(IpAddr, String)>,

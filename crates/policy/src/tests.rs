@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use phalanx_admin::{BlockOrder, LeaveOrder, Order, Refusal};
-use phalanx_advertise::Advertisements;
 use phalanx_config::{BackendSpec, Config, OnRecovery, ServiceSpec};
 use phalanx_control::overrides::{
     Cause, OverrideExchange, OverrideRequest, OverrideValue, Overrides, Subject,
@@ -60,7 +59,7 @@ impl Cluster {
     }
 
     fn with(backends: &str, members: &str, change: impl Fn(&mut ServiceSpec)) -> Self {
-        let now = Instant::now();
+        let now = crate::test_epoch();
         let mut file: Config = phalanx_testkit::config::checked();
         let service = &mut file.services[0];
         let first = service.backends[0].clone();
@@ -113,7 +112,10 @@ impl Cluster {
             view: &self.view,
             cluster: Arc::new((&self.view).into()),
             has_local_sites: false,
-            effective: &self.effective,
+            site: "",
+            services: &self.effective.services,
+            configured_services: &self.effective.configured.services,
+            configured_weight: self.effective.configured.weight,
             exchange: &self.exchange,
             health: &self.health,
             unreachable_sites: Vec::new(),
@@ -384,7 +386,7 @@ fn drain_of_the_last_backend_or_owner_needs_force() {
     ] {
         let cluster = Cluster::new(backends, members);
         assert_refused_unless_forced(&format!("{backends} {members}"), reason, |force| {
-            cluster.actions().prepare_drain(&Order { force, ..order.clone() }, &Advertisements::default())
+            cluster.actions().prepare_drain(&Order { force, ..order.clone() }, Vec::new)
         });
     }
 }
@@ -394,7 +396,7 @@ fn operators_drain_never_passes_for_an_automatic_one() {
     let cluster = Cluster::new("...", ".");
     for author in ["eject_for", "on_recovery", "on_\nrecovery"] {
         let order = Order { author: author.to_owned(), ..first_backend() };
-        let (mut requests, _) = cluster.actions().prepare_drain(&order, &Advertisements::default()).unwrap();
+        let (mut requests, _) = cluster.actions().prepare_drain(&order, Vec::new).unwrap();
         let mut overrides = Overrides::default();
         overrides.set(cluster.now, 1, LOCAL, requests.remove(0));
         assert_eq!(overrides.active(cluster.now).map(|(_, set)| set.cause()).collect::<Vec<_>>(), [None]);
@@ -590,7 +592,7 @@ fn lost_member_is_forgotten_after_a_day_or_for_a_successor_with_its_name_or_addr
         ("lb9", 2, &["lb1", "lb2"], 0, replaced),
         ("lb1", 9, &["lb1", "lb1"], 0, None),
     ] {
-        let now = Instant::now();
+        let now = crate::test_epoch();
         let mut lost = LostMembers::default();
         lost.insert(
             now,

@@ -3,10 +3,11 @@
 use phalanx_admin::{Done, Order, Refusal};
 use phalanx_config::counted;
 use phalanx_control::overrides::{Cause, OverrideRequest, OverrideValue, ReplacedWeight, Subject, operator};
+use phalanx_findings::named;
 use phalanx_flow::MemberId;
-use phalanx_status::named;
 
 use super::actions::{Actions, Target, refuse_if, refuse_keep_others_without_host};
+use super::configured_value::configured_value;
 use super::name_lookup;
 
 impl Actions<'_> {
@@ -50,7 +51,8 @@ impl Actions<'_> {
         let mut results = Vec::new();
         for subject in &subjects {
             let name = name_lookup::describe(overrides, subject);
-            let file = self.effective.configured.value_of(self.local, subject);
+            let file =
+                configured_value(self.configured_services, self.local, self.configured_weight, subject);
             let is_set = overrides.get(now, subject).is_some();
             // An undrain clears only the subject's own override, so it would have no effect in these two cases.
             if !is_set && file.as_deref() == Some("drain") {
@@ -91,7 +93,7 @@ impl Actions<'_> {
         let Subject::Backend(key, backend) = subject else { return None };
         let overrides = self.exchange.overrides();
         overrides.get(self.now, subject).filter(|set| set.cause() == Some(Cause::Failure))?;
-        let service = self.effective.services.iter().find(|service| service.key() == *key)?;
+        let service = self.services.iter().find(|service| service.key() == *key)?;
         let spec = service.backends.iter().find(|one| one.key() == *backend)?;
         self.health.is_unhealthy(*key, service.backend_id(spec)).then(|| {
             format!(
@@ -106,7 +108,7 @@ impl Actions<'_> {
     /// Returns the member whose own server `subject` is, if that member is drained.
     fn drained_member_of(&self, subject: &Subject) -> Option<MemberId> {
         let Subject::Backend(key, backend) = subject else { return None };
-        let service = self.effective.services.iter().find(|service| service.key() == *key)?;
+        let service = self.services.iter().find(|service| service.key() == *key)?;
         let id = service.backends.iter().find(|one| one.key() == *backend)?.member?;
         (self.exchange.overrides().weight_of(self.now, id, 1) == 0).then_some(id)
     }

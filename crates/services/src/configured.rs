@@ -8,7 +8,6 @@ use std::time::Instant;
 use phalanx_admin::ServiceSource;
 use phalanx_config::{BackendSpec, Config, OwnerSite, ScoringKind, ServiceSpec, backends_digest};
 use phalanx_control::overrides::{OverrideValue, Overrides, Subject};
-use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 
 use crate::applied::make_names_unique;
@@ -141,11 +140,6 @@ impl Configured {
         self.rows.0 == OwnerSite::Local
     }
 
-    /// Returns the part of a service that this member forwards, if each site has its own.
-    pub fn own_share(&self, service: &ServiceSpec) -> Option<ServiceSpec> {
-        if self.has_local_sites() { service.share_of(&self.site) } else { None }
-    }
-
     /// The services of the configuration file.
     pub fn file_services(&self) -> &[ServiceSpec] {
         &self.services[..self.from_file]
@@ -205,23 +199,6 @@ impl Configured {
             ServiceSource::Kubernetes
         }
     }
-
-    /// Formats the configured value for `subject` like an override's value. Returns `None` if there is no such subject.
-    pub fn value_of(&self, local: MemberId, subject: &Subject) -> Option<String> {
-        match subject {
-            Subject::Member(id) => (*id == local.0).then(|| format_value(OverrideValue::Weight(self.weight))),
-            Subject::Block(_) | Subject::Site(_) => None,
-            Subject::Backend(key, backend_key) => {
-                let service = self.services.iter().find(|service| service.key() == *key)?;
-                let backend = service.backends.iter().find(|backend| backend.key() == *backend_key)?;
-                Some(format_value(if backend.drain {
-                    OverrideValue::Drain
-                } else {
-                    OverrideValue::Weight(backend.weight)
-                }))
-            }
-        }
-    }
 }
 
 /// Returns the configured services with the active overrides applied.
@@ -247,19 +224,10 @@ fn with_overrides(overrides: &Overrides, now: Instant, configured: &[ServiceSpec
     services
 }
 
-/// Formats an override's value as the admin API shows it.
-pub fn format_value(value: OverrideValue) -> String {
-    match value {
-        OverrideValue::File => "no override".to_owned(),
-        OverrideValue::Block => "block".to_owned(),
-        OverrideValue::Drain => "drain".to_owned(),
-        OverrideValue::Weight(weight) => format!("weight {weight}"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use phalanx_control::overrides::OverrideRequest;
+    use phalanx_flow::MemberId;
     use phalanx_testkit::config::small;
 
     use super::*;

@@ -25,6 +25,7 @@ mod history;
 mod kubernetes;
 mod lag;
 mod override_store;
+pub mod placements;
 mod protocol;
 mod resolution;
 mod store;
@@ -35,7 +36,7 @@ mod writer;
 #[cfg(test)]
 mod site_tests;
 
-pub use configured::{Configured, PeerServers, format_value};
+pub use configured::{Configured, PeerServers};
 pub use driver::{AddressFindings, CatalogDriver, Daemon};
 pub use effective::Effective;
 pub use event_store::EventStore;

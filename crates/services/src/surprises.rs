@@ -4,10 +4,9 @@ use std::collections::HashMap;
 use std::time::Instant;
 
 use phalanx_config::{BackendSpec, ServiceSpec};
-use phalanx_control::overrides::{OverrideValue, Overrides, Subject};
+use phalanx_control::overrides::{OverrideValue, Overrides, Subject, format_value};
 
 use crate::applied::describe;
-use crate::format_value;
 
 /// The state beside the catalog on which an edit's effects depend.
 pub(crate) struct Surroundings<'a> {

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use phalanx_admin::{Coverage, Rates, Usage};
+use phalanx_findings::ServiceBackend;
 use phalanx_flow::key::TCP;
 use phalanx_flow::{FlowState, MemberId, Record};
 use phalanx_forwarder::{BackendKey, Counted, FlowClass, ServiceKey};
@@ -27,9 +28,6 @@ const WORDING: Wording = Wording {
     hidden: "its traffic and some of its connections are not included",
     moving: "their counts are approximate",
 };
-
-/// A service and one of its backends.
-pub type ServiceBackend = (ServiceKey, BackendKey);
 
 /// New connections, packets and bytes per second, in the wire format.
 pub type WireRates = [f64; 3];

@@ -7,13 +7,10 @@
 mod cluster_totals;
 mod connection_list;
 pub mod failover;
-pub mod handshakes;
 pub mod history;
-pub mod host_events;
 mod impediments;
 mod lease;
 mod member_reports;
-pub mod names;
 mod overload;
 pub mod overview;
 mod packet_loss;
@@ -28,7 +25,7 @@ mod takeover_observation;
 mod ticks;
 mod traffic_history;
 
-pub use cluster_totals::{ClusterTotals, Counts, FlowCounts, Report, ServiceBackend, WireRates};
+pub use cluster_totals::{ClusterTotals, Counts, FlowCounts, Report, WireRates};
 pub use connection_list::{
     Grouping, Lister, RowTable, Scanner, Selection, Share, Tally, connection_state, top_clients,
 };
@@ -36,11 +33,11 @@ pub use history::History;
 pub use impediments::{Impediment, Impediments};
 pub use lease::Lease;
 pub use member_reports::{Absence, Holders, OtherSites, Reports};
-pub use names::named;
 pub use overload::OverloadMonitor;
 pub use packet_loss::PacketLossMonitor;
 pub use pause_monitor::PauseMonitor;
 pub use phalanx_admin::{ChangeLevel, Code, EventKind, Subject};
+pub use phalanx_findings::{ServiceBackend, condition, handshakes, host_events, named, names};
 pub use problems::{About, Condition, Problems, Reporter, Severity};
 pub use readiness::{FORWARDER_DEAD, Readiness, ReadinessState, state_name};
 pub use service_directory::ServiceDirectory;

@@ -21,13 +21,12 @@ use crate::history::{History, event};
 use crate::impediments::{Impediment, Impediments, Observed};
 use crate::lock;
 
-mod condition;
 mod list;
 mod pauses;
 
-pub use condition::{About, Condition, Severity};
 pub use list::{limited, merged};
 pub use pauses::Pause;
+pub use phalanx_findings::{About, Condition, Severity};
 
 /// The most [occurrences](Reporter::report_once) with one code and subject that are problems at a time. A fault with
 /// thousands of causes must not fill the history.

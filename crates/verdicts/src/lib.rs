@@ -15,6 +15,7 @@ mod inputs;
 mod outage;
 mod resets;
 mod selection;
+mod server_state;
 mod verdicts;
 mod votes;
 
@@ -27,6 +28,7 @@ pub use inputs::{Context, LostMember, Paths, Peers, Services};
 pub use selection::{
     Fallback, HealthTable, Selection, Usable, expected_failures, expects_vacancy, prefers_site,
 };
+pub use server_state::ServerState;
 pub use verdicts::{Finding, Output, Verdicts};
 pub use votes::{ServiceBackend, Vote};
 

@@ -4,10 +4,24 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 
-use crate::{Config, KubernetesConfig};
+use crate::{Config, KubernetesConfig, PoolAdvertising};
 
 /// The labels of a Node.
 pub type Labels = BTreeMap<String, String>;
+
+/// The VIPs that only Kubernetes Services have or whose services name an interface, each with where this member may advertise it.
+pub type Placements = BTreeMap<IpAddr, Placement>;
+
+/// How a Kubernetes Service's address may be advertised.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Restriction {
+    /// The choice of its pool.
+    pub methods: PoolAdvertising,
+    /// The only BGP peers that get it, unless this is empty.
+    pub peers: Vec<String>,
+    /// None of its Services has a serving endpoint, so routers should use another site.
+    pub lacks_endpoints: bool,
+}
 
 /// One of `kubernetes.pool.node_selector`. It has the meaning that it has for `kubectl --selector`.
 #[derive(Clone, Debug, PartialEq, Eq)]

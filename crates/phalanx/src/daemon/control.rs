@@ -481,7 +481,7 @@ impl ControlDriver {
             self.log.handle_core_event(&event, self.core.view(), &self.known_members);
             match event {
                 ControlEvent::Installed(mut destinations) => {
-                    policy::placements::excuse_foreign_backends(
+                    phalanx_services::placements::excuse_foreign_backends(
                         &self.state.effective().configured,
                         &mut destinations.backends,
                     );

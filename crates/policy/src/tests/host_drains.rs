@@ -22,7 +22,7 @@ impl Cluster {
     }
 
     fn drain(&mut self, order: &Order) -> Done {
-        let (requests, done) = self.actions().prepare_drain(order, &Advertisements::default()).unwrap();
+        let (requests, done) = self.actions().prepare_drain(order, Vec::new).unwrap();
         self.exchange.set(self.now, 2, LOCAL, requests);
         done
     }

@@ -63,7 +63,7 @@ fn unreachable_site_explains_only_the_silence_of_its_own_members() {
         found.push(condition!((code, phalanx_status::Subject::member(id)), Severity::Warning, "", ""));
     }
     let problems = Problems::default();
-    problems.reporter().report(Instant::now(), found);
+    problems.reporter().report(crate::test_epoch(), found);
     let mut list = problems.list(LOCAL);
     mark_explained(&mut list, &[], |id| reach.members[id.0 as usize - 1].site.clone());
     let marks: Vec<_> = list.iter().map(|problem| problem.unreachable_site.as_deref()).collect();
@@ -76,7 +76,7 @@ fn drain_of_an_unreachable_site_needs_force() {
     let drain = |site: &str, force| {
         let order = Order { site: Some(site.to_owned()), force, ..Order::default() };
         Actions { unreachable_sites: vec!["b".to_owned()], ..cluster.actions() }
-            .prepare_drain(&order, &Advertisements::default())
+            .prepare_drain(&order, Vec::new)
     };
     assert!(format!("{:?}", drain("b", false).unwrap_err()).contains("site b is unreachable"));
     assert_eq!(drain("b", true).unwrap().0[0].subject, Subject::Site("b".to_owned()));
@@ -125,7 +125,7 @@ fn unreachable_site_explains_the_failed_checks_of_its_backends() {
         let mut found = reach.conditions(&reach.sites([], &Reports::new()), OwnerSite::Local, &[]);
         found.push(condition!((Code::BackendUnhealthy, subject), Severity::Warning, "", "").at_once());
         let problems = Problems::default();
-        problems.reporter().report(Instant::now(), found);
+        problems.reporter().report(crate::test_epoch(), found);
         let mut list = problems.list(LOCAL);
         mark_explained(&mut list, &cluster.effective.services, |_| String::new());
         assert_eq!(list.iter().find_map(|problem| problem.unreachable_site.as_deref()), expected);
@@ -144,7 +144,7 @@ fn drain_warns_if_a_site_begins_to_use_remote_backends() {
         let cluster = backends_at_two_sites(backends, &[sites]);
         let order = Order { backend: Some(backend(0).to_string()), ..Order::default() };
         let actions = Actions { has_local_sites: true, ..cluster.actions() };
-        let (_, done) = actions.prepare_drain(&order, &Advertisements::default()).unwrap();
+        let (_, done) = actions.prepare_drain(&order, Vec::new).unwrap();
         assert_eq!(done.warnings.concat().contains("cross the WAN"), warns, "{backends} at {sites}");
     }
 }

@@ -9,17 +9,20 @@ use std::time::Instant;
 
 use phalanx_admin::ChangeLevel::{Info, Warning as Warn};
 use phalanx_config::ServiceSpec;
-use phalanx_control::overrides::{OverrideEvent, OverrideExchange, OverrideValue, Overrides, Subject};
+use phalanx_control::overrides::{
+    OverrideEvent, OverrideExchange, OverrideValue, Overrides, Subject, format_value,
+};
 use phalanx_control::peer_replies::{NoReply, Replies};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::{BackendKey, Block};
 use phalanx_membership::ClusterView;
-use phalanx_services::{Configured, OverrideStore, format_value};
+use phalanx_services::{Configured, OverrideStore};
 use phalanx_status::{EventKind, History, Subject as EventSubject, named};
 use tracing::field::{DisplayValue, display};
 
 use super::known_members::KnownMembers;
 use crate::daemon::peer_rpc::OverridesReply;
+use crate::daemon::policy::configured_value::configured_value;
 use crate::daemon::policy::name_lookup;
 
 /// For this long after its start, a member learns of overrides that are in the history already.
@@ -252,7 +255,9 @@ impl OverrideDriver {
     /// Warns after a reload about each active override that differs from the file.
     fn warn_overridden(&self, now: Instant, local: MemberId, configured: &Configured) {
         for (subject, set) in self.current().active(now) {
-            let Some(file) = configured.value_of(local, subject) else { continue };
+            let Some(file) = configured_value(&configured.services, local, configured.weight, subject) else {
+                continue;
+            };
             let active = format_value(set.value);
             if file != active {
                 let (service, backend, member) = log_fields(self.current(), subject);

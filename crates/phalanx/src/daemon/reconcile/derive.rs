@@ -10,12 +10,12 @@ use phalanx_config::{CacheMode, Config};
 use phalanx_control::overrides::Overrides;
 use phalanx_forwarder::Block;
 use phalanx_membership::{CatalogSummary, Digest, Metadata, SharedSettings};
+use phalanx_services::placements::{placements, restrictions};
 use phalanx_services::{Configured, Effective};
 use phalanx_verdicts::{Services, Verdicts};
 
 use super::{Inputs, Selection, Sources};
 use crate::daemon::policy::gossiped_weight::{WeightInputs, gossiped_weight};
-use crate::daemon::policy::placements::{placements, restrictions};
 use crate::daemon::policy::server_roles::Roles;
 
 /// What should be in force.

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use phalanx_admin::{BlockStatus, DrainedSite, Override, OverrideStatus};
+use phalanx_control::overrides::{Subject, format_value};
+use phalanx_flow::MemberId;
 
 use super::Status;
-use phalanx_control::overrides::Subject;
-use phalanx_flow::MemberId;
-use phalanx_services::format_value;
+use crate::daemon::policy::configured_value::configured_value;
 
 impl Status {
     /// Lists the active blocks, the latest first.
@@ -67,9 +67,10 @@ impl Status {
         let now = Instant::now();
         let set = self.overrides.get(now, subject)?;
         let left = |at: Instant| at.saturating_duration_since(now).as_millis() as u64;
+        let configured = &self.all_sites.configured;
         Some(Override {
             says: format_value(set.value),
-            file: self.all_sites.configured.value_of(local, subject),
+            file: configured_value(&configured.services, local, configured.weight, subject),
             author: set.shown_author().to_owned(),
             member: set.version.member,
             at_ms: set.version.at_ms,

@@ -65,6 +65,7 @@ impl ControlDriver {
     /// Performs or refuses an operator's action. The reply may be delayed until the action completes.
     fn act(&mut self, action: Action, reply: Reply) {
         let actions = self.actions();
+        let vips = || self.shared.advertiser.current().statuses_of_all_sites(actions.services);
         let prepared = match action {
             Action::Leave(order) => {
                 return match self.order_leave(&order) {
@@ -77,7 +78,7 @@ impl ControlDriver {
                     result => drop(reply.send(result)),
                 };
             }
-            Action::Drain(order) => match actions.prepare_drain(&order, &self.shared.advertiser.current()) {
+            Action::Drain(order) => match actions.prepare_drain(&order, vips) {
                 Ok((requests, Done { warnings, .. })) if order.dry_run => {
                     let subjects = requests.into_iter().map(|request| request.subject).collect();
                     let has_deadline = order.deadline_ms.is_some();
@@ -120,12 +121,16 @@ impl ControlDriver {
 
     /// Collects the state against which an operator's action is validated.
     fn actions(&self) -> Actions<'_> {
+        let effective = self.state.effective().of_all_sites();
         Actions {
             local: self.state.file().member.id,
             view: self.core.view(),
             cluster: Arc::clone(&self.cluster),
             has_local_sites: self.state.file().has_local_sites(),
-            effective: self.state.effective().of_all_sites(),
+            site: &self.state.file().member.site,
+            services: &effective.services,
+            configured_services: &effective.configured.services,
+            configured_weight: effective.configured.weight,
             exchange: &self.overrides.exchange,
             health: self.backends.health(),
             unreachable_sites: self.queries.sites.unreachable(),

@@ -73,7 +73,9 @@ impl Tally {
         Handshakes { completed: self.completed, retried: self.retried, abandoned: self.abandoned }
     }
 
-    pub(crate) const fn plus(self, other: Self) -> Self {
+    /// Returns the sum of both tallies.
+    #[must_use]
+    pub const fn plus(self, other: Self) -> Self {
         Self {
             completed: self.completed.saturating_add(other.completed),
             retried: self.retried.saturating_add(other.retried),

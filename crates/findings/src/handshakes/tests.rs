@@ -52,7 +52,7 @@ fn backends(numbers: &[u8]) -> Option<Verdict> {
 impl Member {
     fn new() -> Self {
         let (table, established, watcher, ledger) = Default::default();
-        let start = Instant::now();
+        let start = crate::test_epoch();
         let (has_affinity, is_in_use) = (false, true);
         Self {
             start,

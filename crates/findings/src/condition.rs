@@ -58,7 +58,7 @@ pub enum Severity {
     /// The member works, but the operator should fix something.
     Warning,
     /// The member cannot serve, so routers must use another one. Unless it is still joining, this needs an
-    /// [impeding reporter](crate::Problems::impeding_reporter).
+    /// `impeding_reporter`.
     NotReady,
 }
 
@@ -93,11 +93,16 @@ pub struct Condition {
     pub summary: &'static str,
     /// The cause and the remedy, as a sentence.
     pub detail: String,
-    pub(super) peer: Option<MemberId>,
-    pub(super) raise_after: Duration,
-    pub(super) clear_after: Duration,
-    pub(super) log: Log,
-    pub(super) log_end: Option<Box<dyn Fn() + Send + Sync>>,
+    /// The member on the other side of a partition.
+    pub peer: Option<MemberId>,
+    /// How long the condition must last before it is a problem.
+    pub raise_after: Duration,
+    /// How long the condition must be absent before the problem ends.
+    pub clear_after: Duration,
+    /// Logs the condition, with its detector's target and fields.
+    pub log: Log,
+    /// See [`Self::logging_at_end`].
+    pub log_end: Option<Box<dyn Fn() + Send + Sync>>,
     has_changing_figures: bool,
     /// The severity while the member is ready.
     urgency: ProblemSeverity,
@@ -177,15 +182,18 @@ impl Condition {
         }
     }
 
-    pub(super) fn identity(&self) -> (Code, Subject) {
+    /// Returns what makes two conditions the same problem.
+    pub fn identity(&self) -> (Code, Subject) {
         (self.code, self.subject.clone())
     }
 
-    pub(super) fn is_recurrence_of(&self, earlier: &Self) -> bool {
+    /// Returns true if this is the same occurrence as `earlier`, apart from changing figures.
+    pub fn is_recurrence_of(&self, earlier: &Self) -> bool {
         self.identity() == earlier.identity() && (self.has_changing_figures || self.detail == earlier.detail)
     }
 
-    pub(super) fn is_news_after(&self, logged: &Self) -> bool {
+    /// Returns true if the problem has changed enough since `logged` to be logged again.
+    pub fn is_news_after(&self, logged: &Self) -> bool {
         let has_other_severity = self.severity != logged.severity || self.urgency != logged.urgency;
         has_other_severity || self.detail != logged.detail && !self.has_changing_figures
     }

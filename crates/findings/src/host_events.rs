@@ -52,7 +52,7 @@ mod tests {
 
     #[test]
     fn group_ends_after_a_pause_or_at_the_latest_time() {
-        let start = Instant::now();
+        let start = crate::test_epoch();
         let mut groups = Groups::default();
         let mut ended = Vec::new();
         for second in 0..20 {

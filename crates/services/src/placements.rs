@@ -1,13 +1,13 @@
-//! Decides where and how a member may advertise each VIP.
+//! Derives from the services' sources where and how a member may advertise each VIP.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 
-use phalanx_advertise::{Placements, Restriction};
-use phalanx_config::{Config, Placement};
+use phalanx_config::{Config, Placement, Placements, Restriction};
 use phalanx_control::Destination;
 use phalanx_flow::BackendId;
-use phalanx_services::Configured;
+
+use crate::Configured;
 
 /// Returns where this member may advertise each restricted VIP. A VIP without an entry may use any of the member's
 /// links.

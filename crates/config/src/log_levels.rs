@@ -135,6 +135,12 @@ const MOVED: &[(&str, &str)] = &[
     ("phalanx::daemon::xdp", "phalanx::daemon::forwarder::xdp"),
     ("phalanx_admin::access_level", "phalanx_admin_server::access_level"),
     ("phalanx_admin::caller", "phalanx_admin_server::caller"),
+    ("phalanx::daemon::policy::pins", "phalanx_policy::backends::pins"),
+    ("phalanx::daemon::policy::site_reach", "phalanx_policy::sites::site_reach"),
+    ("phalanx::daemon::policy::sources", "phalanx_policy::backends::sources"),
+    ("phalanx_policy::pins", "phalanx_policy::backends::pins"),
+    ("phalanx_policy::site_reach", "phalanx_policy::sites::site_reach"),
+    ("phalanx_policy::sources", "phalanx_policy::backends::sources"),
 ];
 
 /// A validated log filter.

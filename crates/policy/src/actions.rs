@@ -1,4 +1,4 @@
-//! Validates the drains and weights that an operator requests, and turns them into overrides.
+//! Validates what an operator requests, and turns it into overrides. Drains and weights are in this file.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,11 +15,17 @@ use phalanx_forwarder::BackendKey;
 use phalanx_membership::{ClusterView, View};
 use phalanx_verdicts::HealthTable;
 
-use super::name_lookup;
-use super::server_roles::served_only_by;
+use crate::backends::server_roles::served_only_by;
+
+mod blocks;
+pub mod configured_value;
+pub mod name_lookup;
+pub mod rebalance;
+mod site_drain;
+mod undrain;
 
 /// Ends a refusal that `force` overrides.
-pub(super) const FORCE_HINT: &str = "; use --force to proceed anyway";
+const FORCE_HINT: &str = "; use --force to proceed anyway";
 
 /// Returns the clause that qualifies "no new connections" in a drain's message. It is empty unless one of the services
 /// keeps its clients on a drained backend.
@@ -29,14 +35,14 @@ pub fn drain_exception<'a>(services: impl IntoIterator<Item = &'a ServiceSpec>) 
 }
 
 /// What a request names.
-pub(super) enum Target<'a> {
+enum Target<'a> {
     /// One backend of a service, or all of its backends on one address.
     Backends(&'a ServiceSpec, Vec<BackendKey>),
     Member(MemberId),
 }
 
 impl Target<'_> {
-    pub(super) fn subjects(&self) -> Vec<Subject> {
+    fn subjects(&self) -> Vec<Subject> {
         match self {
             Self::Backends(service, keys) => {
                 keys.iter().map(|key| Subject::Backend(service.key(), *key)).collect()
@@ -286,7 +292,7 @@ impl Actions<'_> {
     /// Returns the drain of `subject` if a request for its host must leave that drain in force.
     ///
     /// That holds for a drain after a failure, and with `keep_others` for another operator's drain.
-    pub(super) fn drain_to_keep(&self, order: &Order, subject: &Subject) -> Option<&Override> {
+    fn drain_to_keep(&self, order: &Order, subject: &Subject) -> Option<&Override> {
         let set = self.exchange.overrides().get(self.now, subject).filter(|_| order.host.is_some())?;
         let is_kept = match set.cause() {
             Some(Cause::Failure) => true,
@@ -300,7 +306,7 @@ impl Actions<'_> {
         is_kept.then_some(set)
     }
 
-    pub(super) fn warn_of_kept_drain(&self, subject: &Subject, set: &Override) -> String {
+    fn warn_of_kept_drain(&self, subject: &Subject, set: &Override) -> String {
         let overrides = self.exchange.overrides();
         let why = match set.cause() {
             Some(_) => "has failed".to_owned(),
@@ -327,12 +333,12 @@ impl Actions<'_> {
     }
 
     /// Names a member of the view, with its address.
-    pub(super) fn name_of(&self, id: MemberId) -> String {
+    pub(crate) fn name_of(&self, id: MemberId) -> String {
         name_lookup::describe_member(id, self.cluster.get(id).map(|member| member.address.ip()))
     }
 
     /// Resolves what a request names. Only a host has several targets, one for each of its services.
-    pub(super) fn targets(&self, order: &Order) -> Result<Vec<Target<'_>>, Refusal> {
+    fn targets(&self, order: &Order) -> Result<Vec<Target<'_>>, Refusal> {
         let Some(host) = &order.host else { return Ok(vec![self.target(order)?]) };
         let has_other = order.backend.is_some() || order.service.is_some() || order.member.is_some();
         refuse_if(
@@ -465,7 +471,7 @@ impl Actions<'_> {
     }
 
     /// Refuses to take out the member that has the last usable server of a service.
-    pub(super) fn refuse_last_server(&self, id: MemberId) -> Result<(), Refusal> {
+    pub(crate) fn refuse_last_server(&self, id: MemberId) -> Result<(), Refusal> {
         let Some(service) = served_only_by(id, self.services.iter(), self.health) else {
             return Ok(());
         };
@@ -497,7 +503,7 @@ fn refuse_keep_weight(order: &Order) -> Result<(), Refusal> {
     refuse_if(order.keep_weight, "keep_weight", "only undrain takes this field; omit it")
 }
 
-pub(super) fn refuse_keep_others_without_host(order: &Order) -> Result<(), Refusal> {
+fn refuse_keep_others_without_host(order: &Order) -> Result<(), Refusal> {
     refuse_if(order.keep_others && order.host.is_none(), "keep_others", "this field needs a host; omit it")
 }
 
@@ -506,12 +512,12 @@ fn names(backends: &[BackendKey]) -> String {
 }
 
 /// Refuses the request's `field` as invalid, with `message`, if `condition` holds.
-pub(super) fn refuse_if(condition: bool, field: &'static str, message: &str) -> Result<(), Refusal> {
+fn refuse_if(condition: bool, field: &'static str, message: &str) -> Result<(), Refusal> {
     if condition { Err(Refusal::Invalid(field, message.to_owned())) } else { Ok(()) }
 }
 
 /// Validates a duration from a request.
-pub(super) fn validated_duration(ms: Option<u64>, field: &'static str) -> Result<Option<Duration>, Refusal> {
+fn validated_duration(ms: Option<u64>, field: &'static str) -> Result<Option<Duration>, Refusal> {
     let time = ms.map(Duration::from_millis);
     refuse_if(
         time.is_some_and(|time| time.is_zero() || time > MAX_DURATION),

@@ -19,13 +19,14 @@ use phalanx_status::handshakes::{Evidence, Failure, Ledger, Tally};
 use phalanx_status::{Code, Problems, ServiceBackend};
 use phalanx_verdicts::{Health, HealthTable};
 
-use super::actions::Actions;
-use super::gossiped_weight::{WeightInputs, gossiped_weight};
-use super::handshakes::{Reports, judge_services};
-use super::lost_members::{Forgotten, LostMembers};
-use super::site_return::{SiteReturn, WAIT_LIMIT};
-use super::status_problems::{FailedBackend, Snapshot, conditions};
-use super::{ejection, leave};
+use crate::actions::Actions;
+use crate::backends::ejection;
+use crate::backends::handshakes::{Reports, judge_services};
+use crate::members::gossiped_weight::{WeightInputs, gossiped_weight};
+use crate::members::leave;
+use crate::members::lost_members::{Forgotten, LostMembers};
+use crate::sites::site_return::{SiteReturn, WAIT_LIMIT};
+use crate::status_problems::{FailedBackend, Snapshot, conditions};
 
 mod host_drains;
 mod site_displays;
@@ -348,7 +349,7 @@ fn backend_that_ignores_three_syns_is_named_unless_all_do() {
     let service = cluster.service();
     // The ignored SYNs of each backend, the seconds since, and the number of backends that are named.
     for (counts, seconds, named) in [([3, 0], 0, 1), ([2, 0], 0, 0), ([3, 3], 0, 0), ([3, 0], 12, 0)] {
-        let mut silent = super::handshakes::SilentBackends::default();
+        let mut silent = crate::backends::handshakes::SilentBackends::default();
         let backends = service.backends.iter().map(|backend| (service.key(), backend.key()));
         silent.update(cluster.now, backends.zip(counts), |_| true);
         silent.update(cluster.now + Duration::from_secs(seconds), [], |_| true);
@@ -612,7 +613,7 @@ fn drain_of_a_members_name_as_a_backend_suggests_the_flag() {
     let mut cluster = Cluster::new("..", ".");
     cluster.view.members[0].metadata = Arc::new(Metadata { name: "lb1".to_owned(), ..Metadata::default() });
     for (name, has_hint) in [("lb1", true), ("10.0.1.1", true), ("lb9", false)] {
-        let refusal = super::name_lookup::suggest_member(
+        let refusal = crate::actions::name_lookup::suggest_member(
             Refusal::Unknown("backend", String::new()),
             &(&cluster.view).into(),
             name,
@@ -640,6 +641,10 @@ fn only_views_between_joins_are_skipped() {
         ("a merge", view(3, |member| member.admitted = false), plain(3), false),
         ("isolation", View { assumes_isolated: true, ..plain(3) }, plain(3), false),
     ] {
-        assert_eq!(super::superseded_views::is_superseded(&plain(3), &queued, &next), is_skipped, "{what}");
+        assert_eq!(
+            crate::members::superseded_views::is_superseded(&plain(3), &queued, &next),
+            is_skipped,
+            "{what}"
+        );
     }
 }

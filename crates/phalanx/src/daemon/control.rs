@@ -39,9 +39,10 @@ use tokio::sync::mpsc;
 use super::alarm::Alarm;
 use super::membership::{Command, MembershipDriver, MembershipEvent};
 use super::peer_rpc;
-use super::policy::lost_members::Forgotten;
-use super::policy::superseded_views::is_superseded;
-use super::policy::{self, ejection};
+use super::policy::backends::ejection;
+use super::policy::members;
+use super::policy::members::lost_members::Forgotten;
+use super::policy::members::superseded_views::is_superseded;
 use super::reconcile::{Counts, Reconciler};
 use super::restart_checkpoint;
 use super::state_snapshot::{DaemonState, Status};
@@ -231,7 +232,7 @@ impl ControlDriver {
                 self.take_leave_steps(steps);
             }
             if self.leave.sequence.is_requested()
-                && policy::leave::exits_at_once(self.core.view(), self.state.file().node_name().is_some())
+                && members::leave::exits_at_once(self.core.view(), self.state.file().node_name().is_some())
             {
                 return self.shut_down(Ended::LEFT).await;
             }
@@ -257,7 +258,7 @@ impl ControlDriver {
     /// `ended` with what the leave has left behind.
     async fn shut_down(mut self, mut ended: Ended) -> Ended {
         let file = self.state.file();
-        let has_successor = policy::leave::has_successor(self.core.view(), file.member.id);
+        let has_successor = members::leave::has_successor(self.core.view(), file.member.id);
         let broken = self.leave.count_broken(file, &self.core, &*self.forwarder);
         if let Some(address) = self.leave.moves_to {
             ended = Ended::Moved(address);
@@ -292,7 +293,7 @@ impl ControlDriver {
         self.connection_log.write(self.core.take_ended_connections());
         self.connection_log.flush().await;
         // The next start must not form a cluster without the members that now have the connections.
-        let successors = policy::leave::successors(self.core.view(), self.state.file().member.id);
+        let successors = members::leave::successors(self.core.view(), self.state.file().member.id);
         self.leave.store_successors(successors.collect()).await;
         if !self.leave.is_hurried {
             self.advertising.hooks.finish().await;

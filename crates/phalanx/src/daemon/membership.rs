@@ -29,7 +29,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::clock_steps::Step;
 use super::compatibility::CompatibilityMonitor;
 use super::peers::Peers;
-use super::policy::membership_rounds;
+use super::policy::members::membership_rounds;
 use phalanx_netlink::Waker;
 use phalanx_status::Problems;
 use phalanx_status::{FORWARDER_DEAD, Lease, PauseMonitor, Reporter};

@@ -10,7 +10,7 @@ use phalanx_admin::{Order, RebalanceOrder};
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_membership::{ClusterView, MemberState};
-pub(super) use phalanx_policy::site_replies::{Description, MemberShare, SiteReply};
+pub(super) use phalanx_policy::sites::site_replies::{Description, MemberShare, SiteReply};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 

@@ -152,7 +152,7 @@ impl Status {
 
     /// Whether a backend is ejected because its handshakes fail.
     pub(super) fn is_ejected(&self, service: &ServiceSpec, backend: &BackendSpec) -> bool {
-        super::policy::ejection::is_ejected(Instant::now(), service, backend, &self.overrides)
+        super::policy::backends::ejection::is_ejected(Instant::now(), service, backend, &self.overrides)
     }
 
     /// The owner and the backups of a record's flow.
@@ -226,7 +226,7 @@ pub(super) fn loss_risks(status: &Status, local: MemberId) -> Vec<String> {
     }
     // A second server would never pass, and a restart of the daemon leaves the primary running.
     let services = status.services.iter().filter(|service| !service.is_primary_only());
-    let served = super::policy::server_roles::served_only_by(local, services, &status.health);
+    let served = super::policy::backends::server_roles::served_only_by(local, services, &status.health);
     reasons
         .extend(served.map(|service| format!("no other member has a usable server for service {service}")));
     reasons.extend(replication_risks(status, local));

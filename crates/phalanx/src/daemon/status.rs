@@ -19,8 +19,8 @@ use tokio::sync::oneshot;
 
 use super::forwarder::Choice;
 use super::operator_request::{Request, liveness_name};
-use super::policy::service_health::SiteState;
-use super::policy::site_results;
+use super::policy::sites::service_health::SiteState;
+use super::policy::sites::site_results;
 use super::reloader::Reloader;
 use super::site_requests::Description;
 use super::state_snapshot::{DaemonState, Status, notes};

@@ -1,10 +1,10 @@
 use phalanx_admin::{BackendCondition, ChangeLevel, Event, EventKind};
 use phalanx_status::history::event;
 
-use super::super::service_health::SiteState;
-use super::super::site_events::{mark_explained, outages};
 use super::site_reach::backends_at_two_sites;
 use super::*;
+use crate::sites::service_health::SiteState;
+use crate::sites::site_events::{mark_explained, outages};
 
 #[test]
 fn site_serves_while_a_regular_backend_of_its_own_is_healthy_and_undrained() {

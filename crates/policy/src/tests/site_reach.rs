@@ -1,8 +1,8 @@
 use phalanx_config::OwnerSite;
 use phalanx_status::{Severity, condition};
 
-use super::super::site_reach::{Reports, SiteMember, SiteReach, mark_explained, report_lifetime};
 use super::*;
+use crate::sites::site_reach::{Reports, SiteMember, SiteReach, mark_explained, report_lifetime};
 
 /// Each member is its site's letter and its state: connected (`.`), reached only by echoes (`e`), alive only by gossip (`g`),
 /// suspected (`?`) or lost (`x`). The first one is the local member.

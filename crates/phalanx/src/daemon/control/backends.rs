@@ -13,7 +13,7 @@ use phalanx_health::{HealthDriver, HealthError};
 use phalanx_status::Problems;
 use phalanx_verdicts::{Context, HealthChange, HealthTable, Verdicts, needs_every_choice, prefers_site};
 
-use crate::daemon::policy::pins::unpinned;
+use crate::daemon::policy::backends::pins::unpinned;
 use crate::daemon::policy::status_problems::shared_hosts;
 use crate::daemon::reconcile::{Overlay, Selection};
 

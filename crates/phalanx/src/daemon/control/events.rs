@@ -17,8 +17,8 @@ use phalanx_status::{
 use tracing::field::display;
 
 use super::known_members::KnownMembers;
-use crate::daemon::policy::lost_members::Forgotten;
-use crate::daemon::policy::name_lookup;
+use crate::daemon::policy::actions::name_lookup;
+use crate::daemon::policy::members::lost_members::Forgotten;
 use crate::daemon::state_snapshot::DriverCounters;
 
 /// The minimum interval between log events about one peer's full table, which refuses records in every batch.

@@ -11,7 +11,7 @@ use super::known_members::KnownMembers;
 use crate::daemon::operator_request::Reply;
 use crate::daemon::peer_rpc;
 use crate::daemon::peers::Peers;
-use crate::daemon::policy::lost_members::outcome_of_forgetting;
+use crate::daemon::policy::members::lost_members::outcome_of_forgetting;
 
 /// An accepted `phalanx forget`.
 pub(super) struct Forgetting {

@@ -12,8 +12,8 @@ use phalanx_membership::{ClusterView, DownReason, Event};
 use phalanx_status::names;
 use phalanx_verdicts::LostMember;
 
-use crate::daemon::policy::lost_members::{Forgotten, LostMembers};
-use crate::daemon::policy::name_lookup;
+use crate::daemon::policy::actions::name_lookup;
+use crate::daemon::policy::members::lost_members::{Forgotten, LostMembers};
 
 /// The addresses and sites of the members, and which of them are lost.
 pub(crate) struct KnownMembers {

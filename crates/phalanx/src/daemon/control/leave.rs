@@ -16,7 +16,7 @@ use phalanx_forwarder::{Counted, Forwarder, RowSet};
 use phalanx_services::StateDirectory;
 
 use crate::daemon::operator_request::Reply;
-use crate::daemon::policy::leave::has_successor;
+use crate::daemon::policy::members::leave::has_successor;
 use crate::daemon::restart_checkpoint::KEPT_FOR;
 
 /// A healthy disk stores a small file within this time.

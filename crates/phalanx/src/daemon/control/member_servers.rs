@@ -24,7 +24,7 @@ use phalanx_services::PeerServers;
 use phalanx_status::named;
 use phalanx_verdicts::{BackendCheck, Checks, Health, HealthTable, Report};
 
-use crate::daemon::policy::server_roles::Roles;
+use crate::daemon::policy::backends::server_roles::Roles;
 use crate::daemon::reconcile::OfferedServers;
 
 /// How long the server of a failed member stays listed, which is as long as the member does.

@@ -22,8 +22,8 @@ use tracing::field::{DisplayValue, display};
 
 use super::known_members::KnownMembers;
 use crate::daemon::peer_rpc::OverridesReply;
-use crate::daemon::policy::configured_value::configured_value;
-use crate::daemon::policy::name_lookup;
+use crate::daemon::policy::actions::configured_value::configured_value;
+use crate::daemon::policy::actions::name_lookup;
 
 /// For this long after its start, a member learns of overrides that are in the history already.
 const CATCH_UP_MS: u64 = 10_000;

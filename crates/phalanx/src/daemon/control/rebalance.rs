@@ -13,7 +13,7 @@ use phalanx_membership::{ClusterView, Release};
 use crate::daemon::operator_request::Reply;
 use crate::daemon::peer_rpc;
 use crate::daemon::peers::Peers;
-use crate::daemon::policy::rebalance;
+use crate::daemon::policy::actions::rebalance;
 use crate::daemon::status::{Queries, RebalanceTarget};
 
 /// The parts of the member that a rebalance needs.

@@ -17,7 +17,7 @@ use phalanx_status::{
 
 use super::events::{about, summarize};
 use super::links::Links;
-use crate::daemon::policy::{pins, sources};
+use crate::daemon::policy::backends::{pins, sources};
 
 /// Reports what the view, the paths and the counters show.
 pub(crate) struct Monitors {

@@ -16,8 +16,8 @@ use phalanx_forwarder::Forwarder;
 use phalanx_membership::View;
 use phalanx_status::{EventKind, Problems, Subject};
 
-use crate::daemon::policy::planned_withdrawal::{ClientTraffic, Wait, WaitEnd};
-use crate::daemon::policy::site_return::SiteReturn;
+use crate::daemon::policy::members::planned_withdrawal::{ClientTraffic, Wait, WaitEnd};
+use crate::daemon::policy::sites::site_return::SiteReturn;
 
 /// The interval at which the traffic is sampled, except during the wait.
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);

@@ -15,8 +15,8 @@ use phalanx_services::{Configured, Effective};
 use phalanx_verdicts::{Services, Verdicts};
 
 use super::{Inputs, Selection, Sources};
-use crate::daemon::policy::gossiped_weight::{WeightInputs, gossiped_weight};
-use crate::daemon::policy::server_roles::Roles;
+use crate::daemon::policy::backends::server_roles::Roles;
+use crate::daemon::policy::members::gossiped_weight::{WeightInputs, gossiped_weight};
 
 /// What should be in force.
 pub(in crate::daemon) struct Desired {

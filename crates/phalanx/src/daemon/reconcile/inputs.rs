@@ -11,7 +11,7 @@ use phalanx_membership::{CatalogSummary, OfferSummary, View};
 use phalanx_services::PeerServers;
 
 use super::Sources;
-use crate::daemon::policy::server_roles::Roles;
+use crate::daemon::policy::backends::server_roles::Roles;
 
 /// The inputs of [`derive`](super::derive()). A value in an [`Arc`] counts as changed when the `Arc` is replaced.
 #[derive(Clone)]

@@ -1,7 +1,7 @@
 //! The sources of a member's configuration (the file, the catalog, Kubernetes and the peers' servers), and the
 //! validation of a change to one of them.
 
-use crate::daemon::policy::local_sites;
+use crate::daemon::policy::sites::local_sites;
 use std::sync::Arc;
 
 use anyhow::Context as _;

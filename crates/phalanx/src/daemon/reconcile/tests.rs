@@ -15,7 +15,7 @@ use phalanx_testkit::config::checked;
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::daemon::policy::server_roles::Roles;
+use crate::daemon::policy::backends::server_roles::Roles;
 
 mod member;
 mod random_changes;

@@ -15,7 +15,7 @@ use super::run_blocking;
 use crate::daemon::operator_request::Request;
 use crate::daemon::peer_rpc;
 use crate::daemon::peers::Peers;
-use crate::daemon::policy::handshakes::{Reports, judge_services};
+use crate::daemon::policy::backends::handshakes::{Reports, judge_services};
 
 const JUDGE_EVERY: Duration = Duration::from_secs(2);
 

@@ -14,7 +14,7 @@ use phalanx_status::handshakes::{Evidence, Ledger, Tally, Watcher, is_opening};
 use super::services::service_directory;
 use super::{DaemonState, Status, lock, run_blocking};
 use crate::daemon::peer_rpc::Responder;
-use crate::daemon::policy::handshakes::SilentBackends;
+use crate::daemon::policy::backends::handshakes::SilentBackends;
 
 /// The pause between two scans is 20 times the duration of one, within these bounds. After a pause of more than a
 /// second, some retried handshakes look abandoned.

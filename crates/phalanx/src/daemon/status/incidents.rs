@@ -26,7 +26,7 @@ use super::cluster_totals::Counter;
 use super::sites::SiteList;
 use super::{MemberHandle, lock, run_blocking};
 use crate::daemon::peer_rpc::{self, Json, Responder};
-use crate::daemon::policy::site_events;
+use crate::daemon::policy::sites::site_events;
 use crate::daemon::policy::status_problems::FailedBackend;
 
 /// The time that the other members get for their scans. They may have noticed the departure a little later.

@@ -8,8 +8,8 @@ use phalanx_flow::MemberId;
 
 use super::{Source, explain, run_blocking};
 use crate::daemon::address_check::AddressChecker;
-use crate::daemon::policy::name_lookup;
-use crate::daemon::policy::site_results;
+use crate::daemon::policy::actions::name_lookup;
+use crate::daemon::policy::sites::site_results;
 use crate::daemon::site_requests::{Description, MemberShare, SiteReply, SiteRequest};
 use crate::daemon::state_snapshot::Status;
 

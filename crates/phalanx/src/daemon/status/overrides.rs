@@ -8,7 +8,7 @@ use phalanx_control::overrides::{Subject, format_value};
 use phalanx_flow::MemberId;
 
 use super::Status;
-use crate::daemon::policy::configured_value::configured_value;
+use crate::daemon::policy::actions::configured_value::configured_value;
 
 impl Status {
     /// Lists the active blocks, the latest first.

@@ -11,7 +11,7 @@ use super::MemberHandle;
 use super::shared_query::SharedQuery;
 use super::sites::SiteList;
 use crate::daemon::peer_rpc::{self, Json, Responder};
-use crate::daemon::policy::site_reach;
+use crate::daemon::policy::sites::site_reach;
 
 /// The problems of this member and of its peers.
 pub(in crate::daemon) struct ProblemList {

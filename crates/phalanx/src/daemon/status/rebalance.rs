@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use super::{MemberHandle, run_blocking};
 use crate::daemon::operator_request::Request;
 use crate::daemon::peer_rpc::{self, Limits, Responder};
-use crate::daemon::policy::rebalance::{describe, length};
+use crate::daemon::policy::actions::rebalance::{describe, length};
 
 /// A member may have to scan millions of flows.
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(10), ..Limits::DEFAULT };

@@ -9,7 +9,7 @@ use phalanx_flow::BackendId;
 use super::takeover::takeover;
 use super::traffic::Readings;
 use super::{Source, Status};
-use crate::daemon::policy::site_results;
+use crate::daemon::policy::sites::site_results;
 use crate::daemon::site_requests::Description;
 use phalanx_advertise::Advertisements;
 use phalanx_config::ServiceSpec;

@@ -15,7 +15,7 @@ use phalanx_status::lock;
 
 use super::{MemberHandle, Status};
 use crate::daemon::peer_rpc::{self, Json, Limits, Responder};
-use crate::daemon::policy::site_reach::{ASK_EVERY, Reports, SiteMember, SiteReach, report_lifetime};
+use crate::daemon::policy::sites::site_reach::{ASK_EVERY, Reports, SiteMember, SiteReach, report_lifetime};
 
 /// Shorter than the time in which a member can join and be confirmed down, so that its site is known by then.
 const JUDGE_EVERY: Duration = Duration::from_millis(500);

@@ -17,8 +17,8 @@ use crate::daemon::membership::Command;
 use crate::daemon::operator_request::{FlowFacts, Reply, Request};
 use crate::daemon::peer_rpc;
 use crate::daemon::policy::actions::Actions;
-use crate::daemon::policy::ejection;
-use crate::daemon::policy::leave::resets_connections;
+use crate::daemon::policy::backends::ejection;
+use crate::daemon::policy::members::leave::resets_connections;
 use crate::daemon::reconcile::NewSource;
 use crate::daemon::status::Rehearsal;
 

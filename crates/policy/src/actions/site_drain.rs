@@ -9,8 +9,8 @@ use phalanx_findings::named;
 use phalanx_flow::member::Liveness;
 use phalanx_membership::{MemberView, Release};
 
-use super::actions::{Actions, FORCE_HINT, refuse_if, validated_duration};
 use super::name_lookup;
+use super::{Actions, FORCE_HINT, refuse_if, validated_duration};
 
 type Prepared = Result<(Vec<OverrideRequest>, Done), Refusal>;
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use phalanx_admin::{BackendHealth, BackendStatus, Done, Explain, Refusal, ServiceStatus};
 use phalanx_config::ServiceSpec;
 
-use crate::site_replies::SiteReply;
+use super::site_replies::SiteReply;
 
 /// Each site's name, and its reply if it sent one.
 type Replies = Vec<(String, Option<SiteReply>)>;

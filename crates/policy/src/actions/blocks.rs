@@ -7,8 +7,8 @@ use phalanx_control::overrides::{MAX_BLOCKS, OverrideRequest, OverrideValue, Sub
 use phalanx_forwarder::Block;
 use phalanx_membership::Release;
 
-use super::actions::{Actions, FORCE_HINT, refuse_if, validated_duration};
 use super::name_lookup;
+use super::{Actions, FORCE_HINT, refuse_if, validated_duration};
 
 /// The shortest prefixes that need no `force`. No single network is allocated a shorter one.
 const SHORTEST_IPV4: u8 = 8;

@@ -5,7 +5,7 @@ use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_membership::View;
 
-use super::actions::Actions;
+use crate::actions::Actions;
 
 /// Ends a refusal that gives other advice first, and that `force` overrides.
 const OR_FORCE_HINT: &str = ", or use --force to proceed anyway";

@@ -10,7 +10,7 @@ use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::BackendKey;
 
-use super::name_lookup::list;
+use crate::actions::name_lookup::list;
 
 /// The problems about a member that follow from its site being unreachable.
 const EFFECTS: [Code; 10] = [

@@ -9,7 +9,7 @@ use phalanx_flow::MemberId;
 use phalanx_membership::{MemberView, View};
 
 /// The longest wait, for a cluster whose transfers are stuck or whose members keep changing.
-pub(super) const WAIT_LIMIT: Duration = Duration::from_secs(30);
+pub(crate) const WAIT_LIMIT: Duration = Duration::from_secs(30);
 
 /// The state of a member whose site's drain has ended.
 #[derive(Clone, Copy, Debug)]

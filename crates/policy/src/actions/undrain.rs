@@ -6,9 +6,9 @@ use phalanx_control::overrides::{Cause, OverrideRequest, OverrideValue, Replaced
 use phalanx_findings::named;
 use phalanx_flow::MemberId;
 
-use super::actions::{Actions, Target, refuse_if, refuse_keep_others_without_host};
 use super::configured_value::configured_value;
 use super::name_lookup;
+use super::{Actions, Target, refuse_if, refuse_keep_others_without_host};
 
 impl Actions<'_> {
     /// Returns the overrides for `phalanx undrain`, and its result.

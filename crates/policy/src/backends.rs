@@ -1,0 +1,7 @@
+//! Decides which backends take connections, from their handshakes, pins and roles, and warns before they run out of sources.
+
+pub mod ejection;
+pub mod handshakes;
+pub mod pins;
+pub mod server_roles;
+pub mod sources;

@@ -4,9 +4,13 @@ use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use phalanx_config::{MAX_AFFINITY_TIMEOUT, MAX_WEIGHT, Protocol, shown};
+use phalanx_config::{
+    Affinity, Balance, CheckProtocol, CheckTarget, ForwardingMethod, GUE_PORT, HealthDefinition,
+    MAX_AFFINITY_TIMEOUT, MAX_WEIGHT, Protocol, shown,
+};
 
-use crate::ipvs::{Check, Director, Frontend, Method, Ports, Probe, RealServer, VirtualServer};
+use crate::definition::{self, duration};
+use crate::ipvs::{Check, Director, Frontend, Method, Ports, RealServer, VirtualServer};
 use crate::limits::{self, MAX_CHECK_BYTES, MAX_ENTRIES, MAX_SERVICES};
 use crate::notes::{At, Location, Notes, Refusal};
 use crate::service::{Backend, Service};
@@ -24,7 +28,7 @@ pub(crate) fn services(
         for At { value: (address, ports), location } in frontends(server, options, notes) {
             entries += 1 + server.real_servers.len();
             let checks = server.real_servers.iter().filter_map(|real| real.check.as_ref());
-            check_bytes += checks.map(|check| check.value.probe.size()).sum::<usize>();
+            check_bytes += checks.map(|check| definition::size(&check.value.settings)).sum::<usize>();
             limits::check(services.len() + 1, MAX_SERVICES, "services", &location)?;
             limits::check(entries, MAX_ENTRIES, "services and backends", &location)?;
             limits::check(check_bytes, MAX_CHECK_BYTES, "bytes of health checks", &location)?;
@@ -38,7 +42,7 @@ pub(crate) fn services(
                 );
                 continue;
             }
-            if service.method == Method::Nat {
+            if service.is_nat() {
                 if ports.single().is_none() {
                     let why = "NAT needs a single port, so write a service for each port";
                     notes.lost(&service.location, format!("service {name}"), why);
@@ -56,7 +60,11 @@ pub(crate) fn services(
                     &server.location,
                     "UDP has no takeover, so at the switch a client may move to another backend",
                 ),
-                (previous, _) => service.previous.clone_from(previous),
+                (Some(previous), Protocol::Tcp) => {
+                    service.settings.previous = Some(previous.address);
+                    service.settings.previous_method = previous.method;
+                }
+                (None, _) => {}
             }
             note_ftp(&service, notes);
             sockets.insert(key, service.location.clone());
@@ -119,28 +127,31 @@ fn service(
     notes: &mut Notes,
 ) -> Service {
     let first = server.real_servers.iter().min_by_key(|real| real.is_sorry_server);
+    let method = first.map_or(Method::DirectRouting, |real| real.method);
+    let (forwarding, gue_port) = match method {
+        Method::DirectRouting => (ForwardingMethod::L2, None),
+        Method::Nat => (ForwardingMethod::Nat, None),
+        Method::IpIp => (ForwardingMethod::Ipip, None),
+        Method::Gue(port) => (ForwardingMethod::Gue, Some(port)),
+    };
+    let mut settings =
+        definition::for_ports(server.protocol, ports, definition::template(address, forwarding));
+    settings.gue_port = gue_port.filter(|port| *port != GUE_PORT);
+    settings.idle_timeout = server.idle_timeout.as_ref().map(|at| duration(at.value));
     let mut service = Service {
         location,
-        address,
         ports,
-        protocol: server.protocol,
-        method: first.map_or(Method::DirectRouting, |real| real.method),
-        interface: None,
-        is_stateless: false,
-        has_affinity: false,
-        affinity_prefix: None,
-        affinity_timeout: None,
-        has_least_connections: false,
-        idle_timeout: server.idle_timeout.clone(),
-        gateway: None,
+        settings,
+        affinity_prefix_line: None,
+        idle_timeout_line: server.idle_timeout.as_ref().map(|at| at.location.clone()),
+        gateway_line: None,
         is_gateway_guessed: false,
-        previous: None,
         backends: Vec::new(),
     };
     let mut seen = HashSet::new();
     for real in &server.real_servers {
         let what = format!("backend {}", real.address);
-        if real.method != service.method {
+        if real.method != method {
             notes.lost_server(
                 &real.location,
                 what,
@@ -175,43 +186,42 @@ fn service(
 
 fn backend(real: &RealServer, service: &Service, notes: &mut Notes) -> Backend {
     let own_port = Some(real.port).filter(|port| *port != 0).or(service.ports.single());
-    let port = own_port.filter(|_| service.method == Method::Nat);
-    if service.method != Method::Nat && own_port != service.ports.single() {
+    let port = own_port.filter(|_| service.is_nat());
+    if !service.is_nat() && own_port != service.ports.single() {
         let what = format!(
             "port {} is used only for health checks: without NAT, packets keep their port, as they do in IPVS",
             real.port
         );
         notes.changed(&real.location, what);
     }
-    let check = real.check.clone().map(|At { value: check, location }| {
-        let address = check.address.filter(|address| *address != real.address).filter(|address| {
-            let is_vip = *address == service.address && service.method != Method::Nat;
-            if !is_vip {
-                notes.rerouted(&location, format!("the check goes to {} instead of {address}", real.address));
-            }
-            is_vip
-        });
-        let has_same_protocol = check.probe.protocol().is_none_or(|protocol| protocol == service.protocol);
-        if matches!(check.probe, Probe::Dns { .. }) && service.protocol == Protocol::Tcp {
+    let check = real.check.clone().map(|At { value: Check { address, mut settings }, location }| {
+        let other = address.filter(|address| *address != real.address);
+        let goes_to_vip = other == Some(service.settings.address) && !service.is_nat();
+        if let Some(other) = other.filter(|_| !goes_to_vip) {
+            notes.rerouted(&location, format!("the check goes to {} instead of {other}", real.address));
+        }
+        if !goes_to_vip && !service.is_nat() && settings.kind != CheckProtocol::Script {
+            settings.target = Some(CheckTarget::Backend);
+        }
+        if settings.kind == CheckProtocol::Dns && service.protocol() == Protocol::Tcp {
             notes.changed(&location, "the DNS query uses TCP, as the service does");
         }
-        match (service.protocol, check.ends_connections) {
-            (Protocol::Tcp, true) => notes.changed(
+        match (service.protocol(), settings.on_failure) {
+            (Protocol::Tcp, Some(_)) => notes.changed(
                 &location,
                 "a backend that fails has its connections reset, where IPVS by default drops their packets until it \
                  returns: remove on_failure to keep them",
             ),
-            (Protocol::Udp, false) => {
+            (Protocol::Udp, None) => {
                 notes.changed(&location, "UDP flows leave a backend that fails, in spite of inhibit_on_failure");
             }
-            _ => {}
+            (Protocol::Udp, Some(_)) => settings.on_failure = None,
+            (Protocol::Tcp, None) => {}
         }
-        let ends_connections = check.ends_connections && service.protocol == Protocol::Tcp;
         // A check by another protocol than the service's has no default port.
-        let default =
-            port.or(service.ports.single()).filter(|_| has_same_protocol);
-        let port = check.port.or(own_port).filter(|port| Some(*port) != default);
-        At { value: Check { address, port, ends_connections, ..check }, location }
+        let default = port.or(service.ports.single()).filter(|_| has_protocol(&settings, service.protocol()));
+        settings.port = settings.port.or(own_port).filter(|port| Some(*port) != default);
+        At { value: settings, location }
     });
     Backend {
         location: real.location.clone(),
@@ -223,11 +233,20 @@ fn backend(real: &RealServer, service: &Service, notes: &mut Notes) -> Backend {
     }
 }
 
+/// Returns true if a check uses this protocol. A DNS check takes the service's, and a script has none of its own.
+fn has_protocol(check: &HealthDefinition, protocol: Protocol) -> bool {
+    match check.kind {
+        CheckProtocol::Dns | CheckProtocol::Script => true,
+        CheckProtocol::Udp => protocol == Protocol::Udp,
+        _ => protocol == Protocol::Tcp,
+    }
+}
+
 /// Returns why the service cannot balance by least connections, if it cannot.
-const fn obstacle_to_counting(service: &Service, has_takeover: bool) -> Option<&'static str> {
-    if matches!(service.protocol, Protocol::Udp) {
+fn obstacle_to_counting(service: &Service, has_takeover: bool) -> Option<&'static str> {
+    if service.protocol() == Protocol::Udp {
         Some("least connections needs TCP")
-    } else if service.has_affinity {
+    } else if service.settings.affinity.is_some() {
         Some("least connections does not work with persistence")
     } else if has_takeover {
         Some(
@@ -257,7 +276,7 @@ fn schedule(server: &VirtualServer, service: &mut Service, has_takeover: bool, n
     let mut note: fn(&mut Notes, &Location, String) = Notes::changed;
     let difference = match name.as_str() {
         "sh" | "mh" if !server.hashes_port => {
-            service.has_affinity = true;
+            service.settings.affinity = Some(Affinity::Client);
             note = Notes::rerouted;
             Some(becomes("client affinity, whose hash may give a client another backend than IPVS did"))
         }
@@ -282,7 +301,7 @@ fn schedule(server: &VirtualServer, service: &mut Service, has_takeover: bool, n
         "lc" | "wlc" | "sed" | "nq" | "twos" => match obstacle {
             Some(why) => Some(becomes(&format!("{hashing}, because {why}"))),
             None => {
-                service.has_least_connections = true;
+                service.settings.balance = Some(Balance::LeastConnections);
                 let why = "a new connection goes to the backend with the fewest for its weight";
                 return notes.harmless(location, becomes("least connections"), why);
             }
@@ -299,10 +318,11 @@ fn schedule(server: &VirtualServer, service: &mut Service, has_takeover: bool, n
 
 fn persist(server: &VirtualServer, service: &mut Service, notes: &mut Notes) {
     if let Some(At { value: seconds @ 1.., location }) = &server.persistence {
-        service.has_affinity = true;
+        service.settings.affinity = Some(Affinity::Client);
         let timeout = Duration::from_secs((*seconds).into());
-        let is_stateless = server.one_packet.is_some() && service.protocol == Protocol::Udp;
-        service.affinity_timeout = (!is_stateless).then(|| timeout.min(MAX_AFFINITY_TIMEOUT));
+        let is_stateless = server.one_packet.is_some() && service.protocol() == Protocol::Udp;
+        service.settings.affinity_timeout =
+            (!is_stateless).then(|| duration(timeout.min(MAX_AFFINITY_TIMEOUT)));
         if is_stateless {
             let what = "persistence becomes client affinity without a timeout, because a stateless service remembers no \
                         client: a change of the backends moves some";
@@ -314,8 +334,11 @@ fn persist(server: &VirtualServer, service: &mut Service, notes: &mut Notes) {
             let why = "a client keeps its backend for the same time, and a hash of its address chooses the first one";
             notes.harmless(location, "persistence becomes client affinity with a timeout", why);
         }
-        let whole_address = if service.address.is_ipv4() { 32 } else { 128 };
-        service.affinity_prefix = server.granularity.clone().filter(|prefix| prefix.value != whole_address);
+        let whole_address = if service.settings.address.is_ipv4() { 32 } else { 128 };
+        if let Some(prefix) = server.granularity.clone().filter(|prefix| prefix.value != whole_address) {
+            service.settings.affinity_prefix = Some(prefix.value);
+            service.affinity_prefix_line = Some(prefix.location);
+        }
     } else if let Some(granularity) = &server.granularity {
         notes.left_out(&granularity.location, "the persistence granularity", "persistence is off");
     }
@@ -323,11 +346,11 @@ fn persist(server: &VirtualServer, service: &mut Service, notes: &mut Notes) {
 
 fn schedule_each_packet(server: &VirtualServer, service: &mut Service, notes: &mut Notes) {
     let Some(location) = &server.one_packet else { return };
-    if service.protocol != Protocol::Udp {
+    if service.protocol() != Protocol::Udp {
         return notes.left_out(location, "one-packet scheduling", "IPVS applies it only to UDP");
     }
-    service.is_stateless = true;
-    if !service.has_affinity {
+    service.settings.stateless = Some(true);
+    if service.settings.affinity.is_none() {
         let what = "one-packet scheduling becomes a stateless service, which hashes each datagram, so all datagrams from one \
                     client port reach the same backend";
         notes.rerouted(location, what);
@@ -349,10 +372,10 @@ fn scale_weights(service: &mut Service, notes: &mut Notes) {
 /// addresses in the control connection (`ip_vs_ftp`).
 fn note_ftp(service: &Service, notes: &mut Notes) {
     const FTP_PORT: u16 = 21;
-    if service.protocol != Protocol::Tcp || service.ports.single() != Some(FTP_PORT) {
+    if service.protocol() != Protocol::Tcp || service.ports.single() != Some(FTP_PORT) {
         return;
     }
-    let what = if service.method == Method::Nat {
+    let what = if service.is_nat() {
         "FTP's data connections are not translated, as they are by IPVS's ip_vs_ftp, so transfers fail: use another \
          method than NAT, and add a service for the passive ports"
     } else {
@@ -368,7 +391,7 @@ fn claim_nat_backends(
     owners: &mut HashMap<(IpAddr, Option<u16>, Protocol), String>,
     notes: &mut Notes,
 ) {
-    let (name, protocol) = (service.name(), service.protocol);
+    let (name, protocol) = (service.name(), service.protocol());
     service.backends.retain(|backend| {
         let owner = owners.entry((backend.address, backend.port, protocol)).or_insert_with(|| name.clone());
         if *owner != name {

@@ -7,9 +7,13 @@ use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use phalanx_config::{Environment, Protocol, RunAs};
+use phalanx_config::{
+    Active, AllDown, BackendSource, CheckProtocol, CheckTarget, Environment, ForwardingMethod,
+    HealthDefinition, OnMove, Priority, Protocol, RunAs, ServiceDefinition,
+};
 
-use crate::ipvs::{Check, Director, Frontend, Ports, Probe, Program, VirtualServer};
+use crate::definition::{self, duration};
+use crate::ipvs::{Director, Frontend, Ports, Program, VirtualServer};
 use crate::notes::{At, Location, Notes, Refusal};
 use crate::validate::Validator;
 use crate::{Imported, Options, member, render};
@@ -59,26 +63,6 @@ pub(crate) struct Hook {
     pub(crate) on_take: Option<Vec<String>>,
     pub(crate) on_release: Option<Vec<String>>,
     pub(crate) run_as: Option<RunAs>,
-}
-
-/// A service on the members, as it appears in the output.
-#[derive(Clone, Copy)]
-pub(crate) struct Service<'a> {
-    pub(crate) address: &'a At<IpAddr>,
-    pub(crate) protocol: Protocol,
-    pub(crate) ports: Ports,
-    pub(crate) group: &'a Group,
-    /// The lowest of the addresses that move together, if there are several. Unlike an instance's name, it is the same
-    /// in the files of all machines.
-    pub(crate) leader: Option<IpAddr>,
-    pub(crate) interface: Option<&'a str>,
-    pub(crate) health: Option<Health<'a>>,
-}
-
-#[derive(Clone, Copy)]
-pub(crate) enum Health<'a> {
-    Tracker(&'a Tracker),
-    RealServer(&'a Check),
 }
 
 /// Returns true if the machines themselves are the servers. Only a loopback address shows that of a real server.
@@ -168,7 +152,7 @@ struct OwnPort {
     address: At<IpAddr>,
     protocol: Protocol,
     ports: Ports,
-    check: Option<Check>,
+    check: Option<HealthDefinition>,
 }
 
 struct Output<'a> {
@@ -202,9 +186,11 @@ impl Output<'_> {
                     let what =
                         "the check goes to this machine's server on the VIP, and the VIP moves when it fails";
                     self.notes.changed(location, what);
+                    let mut check = check.settings.clone();
                     let port = check.port.or(Some(real.port).filter(|port| *port != 0)).or(Some(port));
-                    let ends_connections = check.ends_connections && server.protocol == Protocol::Tcp;
-                    Check { address: Some(address), port, ends_connections, ..check.clone() }
+                    check.port = port.filter(|_| check.kind != CheckProtocol::Script);
+                    check.on_failure = check.on_failure.filter(|_| server.protocol == Protocol::Tcp);
+                    check
                 });
                 let ports = if port == 0 { Ports::All } else { Ports::One(port) };
                 found.push(OwnPort {
@@ -221,6 +207,7 @@ impl Output<'_> {
     fn group(&mut self, group: &Group, own_ports: &[OwnPort], interfaces: &HashMap<IpAddr, String>) {
         let all: Vec<IpAddr> =
             group.instances.iter().flat_map(|one| &one.addresses).map(|at| at.value).collect();
+        // Unlike an instance's name, the lowest address is the same in the files of all machines.
         let leader = all.iter().copied().min().filter(|_| all.len() > 1);
         let mut first_of_group = None;
         for instance in &group.instances {
@@ -229,18 +216,21 @@ impl Output<'_> {
             let tracker = combined(unweighted.collect(), self.notes);
             let mut first = None;
             for address in &instance.addresses {
-                let health = tracker.as_ref().map(Health::Tracker);
-                let interface = interfaces.get(&address.value).map(String::as_str);
-                let whole = Service {
-                    address,
-                    protocol: Protocol::Tcp,
-                    ports: Ports::All,
-                    group,
-                    leader,
-                    interface,
-                    health,
+                let template = ServiceDefinition {
+                    backends: Some(BackendSource::Members),
+                    active: Some(Active::One),
+                    priority: Some(Priority::Own(group.priority)),
+                    preempt: (!group.preempt).then_some(false),
+                    group: leader.map(|leader| format!("with-{leader}").replace(':', "_")),
+                    takeover_delay: Some(duration(group.takeover_delay)),
+                    on_move: group.has_hooks().then_some(OnMove::Reset),
+                    interface: interfaces.get(&address.value).cloned(),
+                    // In VRRP's state FAULT, a machine gives the address up even if no other takes it.
+                    all_down: tracker.as_ref().map(|_| AllDown::Withdraw),
+                    health: tracker.as_ref().map(Tracker::as_check),
+                    ..definition::template(address.value, ForwardingMethod::L2)
                 };
-                if self.address(whole, own_ports) {
+                if self.address(&address.location, &template, own_ports) {
                     first.get_or_insert(address.value);
                 }
             }
@@ -253,41 +243,46 @@ impl Output<'_> {
     }
 
     /// Adds the services of an address, and returns true if it has any.
-    fn address(&mut self, whole: Service<'_>, own_ports: &[OwnPort]) -> bool {
-        let At { value: address, location } = whole.address;
-        let problem = if self.keys.contains(&(*address, Protocol::Tcp, Ports::All)) {
+    fn address(&mut self, location: &Location, template: &ServiceDefinition, own_ports: &[OwnPort]) -> bool {
+        let address = template.address;
+        let problem = if self.keys.contains(&(address, Protocol::Tcp, Ports::All)) {
             Some("an earlier line has it".to_owned())
         } else {
-            self.validator.document(&render::floating::service(&whole)).err()
+            self.validator.document(&text(location, Protocol::Tcp, Ports::All, template)).err()
         };
         if let Some(why) = problem {
             self.lose(location, &format!("address {address}"), &why);
             return false;
         }
-        for own in own_ports.iter().filter(|own| own.address.value == *address) {
-            let health = own.check.as_ref().map(Health::RealServer).or(whole.health);
-            let service =
-                Service { address: &own.address, protocol: own.protocol, ports: own.ports, health, ..whole };
-            match self.validator.document(&render::floating::service(&service)) {
-                Ok(_) => self.add(&service),
-                Err(why) => self.lose(&own.address.location, "the virtual server", &why),
+        for own in own_ports.iter().filter(|own| own.address.value == address) {
+            let location = &own.address.location;
+            let mut template = template.clone();
+            if own.check.is_some() {
+                template.all_down = Some(AllDown::Refuse);
+                template.health.clone_from(&own.check);
+            }
+            match self.validator.document(&text(location, own.protocol, own.ports, &template)) {
+                Ok(_) => self.add(location, own.protocol, own.ports, &template),
+                Err(why) => self.lose(location, "the virtual server", &why),
             }
         }
-        self.add(&whole);
-        self.add(&Service { protocol: Protocol::Udp, ..whole });
+        self.add(location, Protocol::Tcp, Ports::All, template);
+        self.add(location, Protocol::Udp, Ports::All, template);
         let what = "the address carries only TCP, UDP and ping, and is on lo on every member: a program or script that looks \
                     for it there cannot tell the active machine";
         self.notes.review(location, what);
         true
     }
 
-    fn add(&mut self, service: &Service<'_>) {
-        if self.keys.insert((service.address.value, service.protocol, service.ports)) {
-            self.body += &render::floating::service(service);
-            if self.services_only && service.health.is_some_and(Health::is_script) {
+    fn add(&mut self, location: &Location, protocol: Protocol, ports: Ports, template: &ServiceDefinition) {
+        if self.keys.insert((template.address, protocol, ports)) {
+            self.body += &text(location, protocol, ports, template);
+            if self.services_only
+                && template.health.as_ref().is_some_and(|check| check.kind == CheckProtocol::Script)
+            {
                 let what =
                     "`phalanx apply` refuses script checks, so put this service into the configuration file";
-                self.notes.review(&service.address.location, what);
+                self.notes.review(location, what);
             }
         }
     }
@@ -295,14 +290,14 @@ impl Output<'_> {
     /// keepalived runs a script once for all addresses of its block, so its hook follows only `first`.
     fn hooks(&mut self, hooks: &[At<Hook>], first: Option<IpAddr>) {
         for hook in hooks {
-            self.section(&hook.location, "hook", first.map(|address| render::floating::hook(hook, address)));
+            self.section(&hook.location, "hook", first.map(|address| render::hook(hook, address)));
         }
     }
 
     /// Adds the scripts that have a weight. The address `first` stands for its group.
     fn trackers(&mut self, trackers: &[At<Tracker>], first: Option<IpAddr>) {
         for tracker in trackers.iter().filter(|tracker| tracker.value.weight != 0) {
-            let text = first.map(|address| render::floating::tracker(tracker, address));
+            let text = first.map(|address| render::tracker(tracker, address));
             self.section(&tracker.location, "tracker", text);
         }
     }
@@ -324,10 +319,23 @@ impl Output<'_> {
     }
 }
 
-impl Health<'_> {
-    const fn is_script(self) -> bool {
-        matches!(self, Self::Tracker(_) | Self::RealServer(Check { probe: Probe::Script(_), .. }))
+impl Tracker {
+    fn as_check(&self) -> HealthDefinition {
+        HealthDefinition {
+            // The script then runs once for all services.
+            target: Some(CheckTarget::Backend),
+            interval: Some(duration(self.interval)),
+            timeout: Some(duration(self.timeout)),
+            rise: Some(self.rise),
+            fall: Some(self.fall),
+            ..self.program.clone().into_check()
+        }
     }
+}
+
+/// Returns the sections of the service that `template` becomes for these packets.
+fn text(location: &Location, protocol: Protocol, ports: Ports, template: &ServiceDefinition) -> String {
+    render::service(location, &definition::for_ports(protocol, ports, template.clone()))
 }
 
 /// Returns one script that passes if all of `trackers` do.

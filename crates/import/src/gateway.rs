@@ -29,16 +29,18 @@ pub(crate) fn assign(service: &mut Service, floating: &[FloatingAddress], notes:
     candidates.sort_by_key(|one| !is_in_subnet(first, one));
     let is_remote = candidates.is_empty();
     if is_remote {
-        let vip = floating.iter().find(|one| one.address == service.address);
+        let vip = floating.iter().find(|one| one.address == service.settings.address);
         candidates.extend(usable().filter(|one| {
-            !is_in_subnet(service.address, one) && !vip.is_some_and(|vip| is_in_subnet(one.address, vip))
+            !is_in_subnet(service.settings.address, one)
+                && !vip.is_some_and(|vip| is_in_subnet(one.address, vip))
         }));
         candidates.sort_by_key(|one| distance(one.address, first));
     }
     let Some(chosen) = candidates.first() else { return };
     let others: BTreeSet<IpAddr> =
         candidates.iter().map(|one| one.address).filter(|other| *other != chosen.address).collect();
-    service.gateway = Some(chosen.location.with(chosen.address));
+    service.settings.gateway = Some(chosen.address);
+    service.gateway_line = Some(chosen.location.clone());
     service.is_gateway_guessed = is_remote || !others.is_empty();
     if service.is_gateway_guessed {
         let remote = if is_remote { ", although none seems to be in its subnet" } else { "" };

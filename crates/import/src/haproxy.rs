@@ -8,7 +8,7 @@
 //! its section is left out whole. Any other difference gets a note. Notes quote keywords and names, but no values.
 
 use std::collections::{BTreeSet, HashSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use phalanx_config::Environment;
@@ -17,21 +17,21 @@ use crate::files::{Files, MAX_BYTES};
 use crate::ipvs::Ports;
 use crate::notes::{At, Location, Notes, Refusal};
 use crate::validate::Validator;
-use crate::{Imported, Options, SecretFile, limits, member, render};
+use crate::{Imported, Options, SecretFile, definition, limits, member, render};
 
 mod address_set;
-pub(crate) mod balance;
+mod balance;
 mod bind;
-pub(crate) mod check;
+mod check;
 mod check_lines;
 mod conditionals;
-pub(crate) mod convert;
+mod convert;
 mod http_check;
 mod keywords;
 mod listeners;
 mod names;
-pub(crate) mod pool;
-pub(crate) mod probe;
+mod pool;
+mod probe;
 mod proxies;
 mod proxy;
 mod resolver;
@@ -45,8 +45,7 @@ mod variables;
 mod vips;
 mod words;
 
-use convert::{Converted, Service};
-use probe::{Probe, Request};
+use convert::Converted;
 pub(crate) use sections::is_haproxy;
 
 /// The reason why a section is left out, at the line that causes it.
@@ -80,7 +79,7 @@ pub(crate) fn import(
     vips::require_addresses(&converted.services, options).inspect_err(|_| *notes = Notes::default())?;
     let replacements = vips::replace_only_address(&mut converted, &options.vips);
 
-    let used: HashSet<IpAddr> = converted.services.iter().map(|service| service.socket.ip()).collect();
+    let used: HashSet<IpAddr> = converted.services.iter().map(|service| service.definition.address).collect();
     director.floating.iter_mut().for_each(|floating| floating.is_vip = used.contains(&floating.address));
     let options =
         &Options { answer_arp: options.answer_arp || options.route_table.is_none(), ..options.clone() };
@@ -88,10 +87,12 @@ pub(crate) fn import(
     let interfaces = member::vip_interfaces(&director, &member, host, notes);
     let validator = Validator::new(render::header(&member, options), host);
     let mut body = String::new();
-    for service in std::mem::take(&mut converted.services) {
-        let vip = service.socket.ip();
+    for mut service in std::mem::take(&mut converted.services) {
+        let vip = service.definition.address;
         let source = options.sources.iter().find(|source| source.addr().is_ipv4() == vip.is_ipv4());
-        let text = source.map(|source| render::haproxy::service(&service, *source, interfaces.get(&vip)));
+        service.definition.source = source.map(ToString::to_string);
+        service.definition.interface = interfaces.get(&vip).cloned();
+        let text = source.map(|_| render::service(&service.location, &service.definition));
         match accepted(text, &validator).inspect_err(|_| *notes = Notes::default())? {
             Ok(text) => {
                 body += &text;
@@ -99,10 +100,14 @@ pub(crate) fn import(
                 converted.services.push(service);
             }
             Err(why) => {
-                notes.lost(&service.location, format!("{} on {}", service.section, service.socket), why);
+                notes.lost(
+                    &service.location,
+                    format!("{} on {}", service.section, SocketAddr::new(vip, service.port)),
+                    why,
+                );
                 validator.check_budget(&service.location)?;
                 converted.left_out += 1;
-                converted.remaining.push((vip, Ports::One(service.socket.port())));
+                converted.remaining.push((vip, Ports::One(service.port)));
             }
         }
     }
@@ -121,7 +126,7 @@ pub(crate) fn import(
     }
     let toml = if options.services_only { body.trim_start().to_owned() } else { whole };
     let mut imported = Imported::new(toml, converted.services.len(), converted.left_out, notes);
-    imported.secret_files = secret_files(&converted.services, options, notes);
+    imported.secret_files = secret_files(&mut converted, options, notes);
     imported.advice.extend(advice(&converted).into_iter().chain(replacements));
     imported.warnings.extend(vips::warn_of_remaining(&converted.services, &options.vips));
     Ok(imported)
@@ -137,15 +142,11 @@ fn accepted(text: Option<String>, validator: &Validator<'_>) -> Result<Result<St
     }
 }
 
-fn secret_files(services: &[Service], options: &Options, notes: &mut Notes) -> Vec<SecretFile> {
+fn secret_files(converted: &mut Converted, options: &Options, notes: &mut Notes) -> Vec<SecretFile> {
     let mut found = Vec::new();
-    let mut paths = HashSet::new();
-    for service in services {
-        for check in service.pool.backends.iter().filter_map(|backend| backend.check.as_ref()) {
-            let Probe::Exchange { send: Some(Request::File(file)), .. } = &*check.probe else { continue };
-            if paths.insert(&file.path) {
-                found.push(file.clone());
-            }
+    for service in &converted.services {
+        for path in definition::checks(&service.definition).filter_map(|check| check.send_file.as_ref()) {
+            found.extend(converted.secret_files.remove(path));
             if options.services_only {
                 let what = "the check's request may have a password, and `phalanx apply` refuses send_file, so put this \
                             service into the configuration file";
@@ -160,7 +161,8 @@ fn secret_files(services: &[Service], options: &Options, notes: &mut Notes) -> V
 fn advice(converted: &Converted) -> Option<String> {
     /// More would hide the rest of the summary.
     const MAX_LISTED: usize = 20;
-    let used: BTreeSet<IpAddr> = converted.services.iter().map(|service| service.socket.ip()).collect();
+    let used: BTreeSet<IpAddr> =
+        converted.services.iter().map(|service| service.definition.address).collect();
     let mut remaining = Vec::new();
     for &(address, ports) in &converted.remaining {
         // Without --vip and --keepalived, `bind *` is still unspecified.
@@ -178,12 +180,19 @@ fn advice(converted: &Converted) -> Option<String> {
     if remaining.len() > MAX_LISTED {
         list.push(format!("{} more", remaining.len() - MAX_LISTED));
     }
+    let (port, check_port) = match ports {
+        Ports::Range(first, _) => (format!("\"{ports}\""), format!(", port = {first}")),
+        _ => (ports.to_string(), String::new()),
+    };
+    let example = format!(
+        "[[service]]\nname = \"haproxy-{ports}\"\naddress = \"{address}\"\nport = {port}\nbackends = \"members\"\n\
+         health = {{ kind = \"tcp\"{check_port} }}"
+    );
     Some(format!(
         "the members take all packets for a VIP. To keep the sections that are left out, run HAProxy with those on every \
-         member, with net.ipv4.ip_nonlocal_bind = 1 or its IPv6 counterpart, and add a service like this one for each of {}:\n{}\n\
+         member, with net.ipv4.ip_nonlocal_bind = 1 or its IPv6 counterpart, and add a service like this one for each of {}:\n{example}\n\
          if a server of an imported service runs on a member, use method \"snat\" instead, with the members' addresses as \
          the backends: HAProxy must then listen on those, and sees the source prefix in place of its clients",
-        list.join(", "),
-        render::haproxy::on_members(address, ports).trim_end()
+        list.join(", ")
     ))
 }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 use std::time::Duration;
 
-use phalanx_config::{Protocol, RunAs};
+use phalanx_config::{CheckProtocol, HealthDefinition, Protocol, RunAs};
 
 use crate::floating::Group;
 use crate::notes::{At, Location};
@@ -113,33 +113,12 @@ impl Method {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone)]
 pub(crate) struct Check {
-    pub(crate) probe: Probe,
     /// `None` stands for the real server's own address.
     pub(crate) address: Option<IpAddr>,
-    /// `None` stands for the real server's port.
-    pub(crate) port: Option<u16>,
-    pub(crate) interval: Duration,
-    pub(crate) retry_interval: Duration,
-    pub(crate) timeout: Duration,
-    pub(crate) fall: u32,
-    /// True if a real server that fails is removed from IPVS, so that its connections carry nothing more.
-    pub(crate) ends_connections: bool,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Probe {
-    Tcp,
-    /// A TCP check that waits for an SMTP greeting.
-    Smtp,
-    Udp(UdpProbe),
-    Http(HttpProbe),
-    Dns {
-        name: Option<String>,
-        record_type: Option<String>,
-    },
-    Script(Program),
+    /// It has no `target`, and without a `port` it stands for the real server's.
+    pub(crate) settings: HealthDefinition,
 }
 
 /// A command, and its user unless that is the daemon's.
@@ -149,53 +128,18 @@ pub(crate) struct Program {
     pub(crate) run_as: Option<RunAs>,
 }
 
-impl Probe {
-    /// Returns the protocol, unless that is the service's or there is none.
-    pub(crate) const fn protocol(&self) -> Option<Protocol> {
-        match self {
-            Self::Tcp | Self::Smtp | Self::Http(_) => Some(Protocol::Tcp),
-            Self::Udp(_) => Some(Protocol::Udp),
-            Self::Dns { .. } | Self::Script(_) => None,
+impl Program {
+    pub(crate) fn into_check(self) -> HealthDefinition {
+        let (user, group) = self.run_as.map(|run_as| (run_as.user, run_as.group)).unzip();
+        let command = Some(self.command);
+        HealthDefinition {
+            kind: CheckProtocol::Script,
+            command,
+            user,
+            group: group.flatten(),
+            ..Default::default()
         }
     }
-
-    /// Returns the approximate bytes that a copy allocates.
-    pub(crate) fn size(&self) -> usize {
-        let optional = |text: &Option<String>| text.as_ref().map_or(0, String::len);
-        match self {
-            Self::Tcp | Self::Smtp => 0,
-            Self::Udp(UdpProbe { payload, start, .. }) => optional(payload) + optional(start),
-            Self::Http(HttpProbe { path, host, statuses, body, .. }) => {
-                path.len() + optional(host) + size_of_val(&statuses[..]) + optional(body)
-            }
-            Self::Dns { name, record_type } => optional(name) + optional(record_type),
-            Self::Script(program) => {
-                program.command.iter().map(|word| 2 * size_of::<String>() + word.len()).sum()
-            }
-        }
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct HttpProbe {
-    pub(crate) tls: bool,
-    pub(crate) path: String,
-    pub(crate) host: Option<String>,
-    /// The first and last status of each accepted range.
-    pub(crate) statuses: Vec<(u16, u16)>,
-    pub(crate) body: Option<String>,
-    pub(crate) md5: Option<String>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct UdpProbe {
-    /// The value of `send_hex`.
-    pub(crate) payload: Option<String>,
-    pub(crate) needs_reply: bool,
-    /// The value of `expect_hex`.
-    pub(crate) start: Option<String>,
-    /// The least and the most bytes of a reply.
-    pub(crate) length: Option<(u16, u16)>,
 }
 
 /// The ports of a service.

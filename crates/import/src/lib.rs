@@ -1,8 +1,8 @@
 //! Converts `haproxy.cfg`, `keepalived.conf` and the output of `ipvsadm-save` to a Phalanx configuration.
 //!
 //! ```text
-//! keepalived ─┐                      convert            member, validate           render
-//!             ├─► ipvs::Director ──► service::Service ────────────────────► checked ──► TOML
+//! keepalived ─┐                      convert              member, validate           render
+//!             ├─► ipvs::Director ──► ServiceDefinition ───────────────────► checked ──► TOML
 //! ipvsadm ────┘
 //! ```
 //!
@@ -21,9 +21,10 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use ipnet::IpNet;
-use phalanx_config::{Environment, SecretBytes, counted};
+use phalanx_config::{Environment, ForwardingMethod, SecretBytes, counted};
 
 mod convert;
+mod definition;
 mod files;
 mod floating;
 mod gateway;
@@ -45,6 +46,7 @@ pub use ipvs::{FirewallMark, Ports};
 pub use notes::{Importance, Location, Note, Refusal};
 
 use notes::Notes;
+use service::Service;
 use validate::Validator;
 
 /// The end of a request for a Redis server's role.
@@ -96,7 +98,7 @@ pub struct Previous {
     /// The value of `previous`.
     pub address: IpAddr,
     /// The value of `previous_method`, or `None` for the default.
-    pub method: Option<String>,
+    pub method: Option<ForwardingMethod>,
 }
 
 /// The text to import.
@@ -246,7 +248,7 @@ fn import_director(
     let member = member::settings(&director, &services, options, host, notes)?;
     let interfaces = member::vip_interfaces(&director, &member, host, notes);
     for service in &mut services {
-        service.interface = interfaces.get(&service.address).cloned();
+        service.settings.interface = interfaces.get(&service.settings.address).cloned();
     }
     let validator = Validator::new(render::header(&member, options), host);
     services = validator.accepted(services, notes)?;
@@ -255,7 +257,7 @@ fn import_director(
     }
     member::note_advertising(&director, &services, &member, &file, notes);
 
-    let body: String = services.iter().map(render::service).collect();
+    let body: String = services.iter().map(Service::text).collect();
     let whole = validator.document(&body).map_err(|reason| file.refuse(reason))?;
     let toml = if options.services_only {
         services.iter().for_each(|service| service.note_scripts(notes));

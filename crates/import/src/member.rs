@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use phalanx_config::{Environment, Network, shown};
 
 use crate::Options;
-use crate::ipvs::{Director, FloatingAddress, Method};
+use crate::ipvs::{Director, FloatingAddress};
 use crate::notes::{At, Location, Notes, Refusal};
 use crate::render::{self, Member};
 use crate::service::Service;
@@ -162,7 +162,7 @@ pub(crate) fn note_advertising(
 ) {
     let used = used_addresses(services);
     let guessed = services.iter().filter(|service| service.is_gateway_guessed);
-    let guessed: HashSet<IpAddr> = guessed.filter_map(|one| Some(one.gateway.as_ref()?.value)).collect();
+    let guessed: HashSet<IpAddr> = guessed.filter_map(|one| one.settings.gateway).collect();
     for floating in &director.floating {
         let (address, location) = (floating.address, &floating.location);
         if !used.contains(&address) {
@@ -181,13 +181,16 @@ pub(crate) fn note_advertising(
     }
     let floating: HashSet<IpAddr> = director.floating.iter().map(|floating| floating.address).collect();
     for service in services {
-        if service.method == Method::Nat && service.gateway.is_none() {
+        if service.is_nat() && service.settings.gateway.is_none() {
             let what = "NAT backends must route their replies through the members, and no floating gateway was found: \
                         set gateway in the service";
             notes.review_traffic(&service.location, what);
         }
-        if member.answer_arp && !floating.is_empty() && !floating.contains(&service.address) {
-            let what = format!("no VRRP instance has {}, but the members will advertise it", service.address);
+        if member.answer_arp && !floating.is_empty() && !floating.contains(&service.settings.address) {
+            let what = format!(
+                "no VRRP instance has {}, but the members will advertise it",
+                service.settings.address
+            );
             notes.review_traffic(&service.location, what);
         }
     }
@@ -204,8 +207,8 @@ pub(crate) fn note_advertising(
 
 /// Returns the VIPs and the gateways.
 fn used_addresses(services: &[Service]) -> HashSet<IpAddr> {
-    let gateways = services.iter().filter_map(|service| Some(service.gateway.as_ref()?.value));
-    services.iter().map(|service| service.address).chain(gateways).collect()
+    let gateways = services.iter().filter_map(|service| service.settings.gateway);
+    services.iter().map(|service| service.settings.address).chain(gateways).collect()
 }
 
 /// Returns a fixed address of this host: preferably on one of `interfaces`, or else its default source address.
@@ -247,7 +250,7 @@ fn interfaces(
     if let Some(network) = network
         && let Some(own) = addresses().find_map(|seed| network.interface_with(seed))
     {
-        let nat = services.iter().filter(|service| service.method == Method::Nat);
+        let nat = services.iter().filter(|service| service.is_nat());
         let routes =
             nat.flat_map(|service| &service.backends).filter_map(|one| network.route_to(one.address));
         let on_link = routes.filter(|route| route.gateway.is_none()).map(|route| route.interface);

@@ -1,17 +1,25 @@
 //! Writes the configuration as TOML.
 
-use std::collections::HashMap;
-use std::time::Duration;
+use std::net::IpAddr;
 
-use phalanx_config::{GUE_PORT, Protocol, RunAs, printable, printable_toml};
-use toml::Value;
+use phalanx_config::{RunAs, ServiceDefinition, printable, printable_toml};
+use toml::{Table, Value};
 
 use crate::Options;
-use crate::ipvs::{Check, HttpProbe, Method, Probe, Program, UdpProbe};
-use crate::service::{Backend, Service};
+use crate::definition::duration;
+use crate::floating::{Hook, Tracker};
+use crate::notes::{At, Location};
 
-pub(crate) mod floating;
-pub(crate) mod haproxy;
+/// The order of the fields of a service or a backend. Any other field comes first, because the subsections must be last.
+const SERVICE_FIELDS: &str = "name address port protocol method source backends active priority preempt group takeover_delay \
+    on_move interface gue_port gateway stateless allowed_sources denied_sources affinity affinity_prefix affinity_timeout \
+    balance idle_timeout slow_start retries all_down spares primary_only replicas_only may_be_empty log_connections previous \
+    previous_method weight drain spare health backend";
+
+/// The order of the fields of a check.
+const CHECK_FIELDS: &str = "kind method path host expect_status expect_body expect_md5 send send_hex send_file expect_reply \
+    expect expect_hex expect_length query_name query_type target command user group database port interval retry_interval \
+    timeout connect_timeout rise fall on_failure on_recovery";
 
 /// The settings of the `[member]` and `[forwarder]` sections.
 #[derive(Clone)]
@@ -48,86 +56,51 @@ pub(crate) fn header(member: &Member, options: &Options) -> String {
     out.0
 }
 
-/// Returns a service's sections.
-pub(crate) fn service(service: &Service) -> String {
-    let mut out = Toml::default();
-    out.section(&format!("# From {}\n[[service]]", printable(&service.location.to_string())));
-    out.field("name", service.name());
-    out.field("address", service.address.to_string());
-    out.field("port", service.ports.single().map_or_else(|| service.ports.to_string().into(), number));
-    out.optional("protocol", (service.protocol == Protocol::Udp).then_some("udp"));
-    let (method, gue_port) = match service.method {
-        Method::DirectRouting => ("l2", None),
-        Method::Nat => ("nat", None),
-        Method::IpIp => ("ipip", None),
-        Method::Gue(port) => ("gue", Some(port)),
-    };
-    out.field("method", method);
-    out.optional("interface", service.interface.as_deref());
-    out.optional("gue_port", gue_port.filter(|port| *port != GUE_PORT).map(number));
-    out.optional("gateway", service.gateway.as_ref().map(|at| at.value.to_string()));
-    out.optional("stateless", service.is_stateless.then_some(true));
-    out.optional("affinity", service.has_affinity.then_some("client"));
-    out.optional("affinity_prefix", service.affinity_prefix.as_ref().map(|at| at.value));
-    out.optional("affinity_timeout", service.affinity_timeout.map(duration));
-    out.optional("balance", service.has_least_connections.then_some("least_connections"));
-    out.optional("idle_timeout", service.idle_timeout.as_ref().map(|at| duration(at.value)));
-    // IPVS rejects new connections while a service has no usable real server.
-    let is_checked = service.backends.iter().any(|backend| backend.check.is_some());
-    out.optional("all_down", is_checked.then_some("refuse"));
-    if let Some(previous) = &service.previous {
-        out.field("previous", previous.address.to_string());
-        out.optional("previous_method", previous.method.as_deref());
+/// Returns the sections of a service that comes from this line.
+pub(crate) fn service(location: &Location, service: &ServiceDefinition) -> String {
+    let mut fields = Table::try_from(service).expect("TOML can represent every field of a definition");
+    if service.backends.is_some() {
+        // A service on the members has a default method.
+        fields.remove("method");
     }
-
-    let shared = shared_check(&service.backends);
-    if let Some(check) = shared {
-        out.section("[service.health]");
-        out.check(check, service.method);
-    }
-    // The reader takes a service whose weights are all 0 for a mistake, unless the backends are drained.
-    let is_drained = service.backends.iter().all(|backend| backend.weight == 0);
-    for backend in &service.backends {
-        out.section("[[service.backend]]");
-        out.field("address", backend.address.to_string());
-        out.optional("port", backend.port.map(number));
-        out.field("weight", backend.weight);
-        out.optional("drain", is_drained.then_some(true));
-        out.optional("spare", backend.is_spare.then_some(true));
-        if let Some(check) = check_of(backend).filter(|check| Some(*check) != shared) {
-            out.section("[service.backend.health]");
-            out.check(check, service.method);
-        }
-    }
+    let mut out = Toml::from_line(location, "service");
+    out.fields("service", fields, SERVICE_FIELDS);
     out.0
 }
 
-fn check_of(backend: &Backend) -> Option<&Check> {
-    backend.check.as_ref().map(|at| &at.value)
+pub(crate) fn hook(At { value: hook, location }: &At<Hook>, address: IpAddr) -> String {
+    let mut out = Toml::from_line(location, "hook");
+    out.field("addresses", vec![address.to_string()]);
+    out.optional("on_take", hook.on_take.clone());
+    out.optional("on_release", hook.on_release.clone());
+    out.user(hook.run_as.as_ref());
+    // This is the longest timeout. keepalived has none.
+    out.field("timeout", "24h");
+    out.0
 }
 
-/// Returns the most common check, unless a backend has none: it would inherit the service's.
-fn shared_check(backends: &[Backend]) -> Option<&Check> {
-    let checks: Vec<&Check> = backends.iter().map(check_of).collect::<Option<_>>()?;
-    let mut counts: HashMap<&Check, usize> = HashMap::new();
-    for check in &checks {
-        *counts.entry(check).or_default() += 1;
-    }
-    checks.into_iter().rev().max_by_key(|check| counts[check])
-}
-
-fn number(value: u16) -> Value {
-    u32::from(value).into()
-}
-
-fn duration(value: Duration) -> String {
-    humantime::format_duration(value).to_string()
+pub(crate) fn tracker(At { value: tracker, location }: &At<Tracker>, address: IpAddr) -> String {
+    let mut out = Toml::from_line(location, "tracker");
+    out.field("addresses", vec![address.to_string()]);
+    out.field("weight", tracker.weight);
+    out.field("command", tracker.program.command.clone());
+    out.user(tracker.program.run_as.as_ref());
+    out.field("interval", duration(tracker.interval));
+    out.field("timeout", duration(tracker.timeout));
+    out.field("rise", tracker.rise);
+    out.field("fall", tracker.fall);
+    out.0
 }
 
 #[derive(Default)]
 struct Toml(String);
 
 impl Toml {
+    /// Begins an element of the array `name`, with a comment on its origin.
+    fn from_line(location: &Location, name: &str) -> Self {
+        Self(format!("\n# From {}\n[[{name}]]\n", printable(&location.to_string())))
+    }
+
     fn line(&mut self, line: &str) {
         self.0.extend([line, "\n"]);
     }
@@ -146,76 +119,44 @@ impl Toml {
         }
     }
 
-    fn check(&mut self, check: &Check, method: Method) {
-        match &check.probe {
-            Probe::Tcp => self.field("kind", "tcp"),
-            Probe::Smtp => {
-                self.field("kind", "tcp");
-                self.field("expect", "220 ");
-            }
-            Probe::Udp(probe) => self.udp(probe),
-            Probe::Http(probe) => self.http(probe),
-            Probe::Dns { name, record_type } => {
-                self.field("kind", "dns");
-                self.optional("query_name", name.as_deref());
-                self.optional("query_type", record_type.as_deref());
-            }
-            Probe::Script(program) => {
-                self.field("kind", "script");
-                self.program(program);
-            }
-        }
-        let has_target = method != Method::Nat && !matches!(check.probe, Probe::Script(_));
-        self.optional("target", (has_target && check.address.is_none()).then_some("backend"));
-        self.optional("port", check.port.map(number));
-        self.field("interval", duration(check.interval));
-        let retry_interval = Some(check.retry_interval).filter(|time| *time != check.interval);
-        self.optional("retry_interval", retry_interval.map(duration));
-        self.field("timeout", duration(check.timeout));
-        // keepalived restores a real server after one success.
-        self.field("rise", 1);
-        self.field("fall", check.fall);
-        self.optional("on_failure", check.ends_connections.then_some("reset"));
-    }
-
-    fn program(&mut self, program: &Program) {
-        self.field("command", program.command.clone());
-        self.user(program.run_as.as_ref());
-    }
-
     fn user(&mut self, run_as: Option<&RunAs>) {
         self.optional("user", run_as.map(|run_as| &*run_as.user));
         self.optional("group", run_as.and_then(|run_as| run_as.group.as_deref()));
     }
 
-    fn udp(&mut self, probe: &UdpProbe) {
-        self.field("kind", "udp");
-        match &probe.payload {
-            Some(payload) => self.field("send_hex", &**payload),
-            // Some servers take an empty datagram for an error, and keepalived sends none.
-            None => self.field("send", "health check"),
-        }
-        self.optional("expect_reply", (probe.needs_reply && probe.start.is_none()).then_some(true));
-        self.optional("expect_hex", probe.start.as_deref());
-        self.optional("expect_length", probe.length.map(|(least, most)| format!("{least}-{most}")));
-    }
-
-    fn http(&mut self, probe: &HttpProbe) {
-        self.field("kind", if probe.tls { "https" } else { "http" });
-        self.field("path", &*probe.path);
-        self.optional("host", probe.host.as_deref());
-        self.statuses(&probe.statuses);
-        self.optional("expect_body", probe.body.as_deref());
-        self.optional("expect_md5", probe.md5.as_deref());
-    }
-
-    fn statuses(&mut self, statuses: &[(u16, u16)]) {
-        let range = |&(first, last): &(u16, u16)| -> Value {
-            if first == last { number(first) } else { format!("{first}-{last}").into() }
-        };
-        match statuses {
-            [only] => self.field("expect_status", range(only)),
-            several => self.field("expect_status", several.iter().map(range).collect::<Vec<_>>()),
+    /// Writes the fields and the subsections of the section `path`.
+    fn fields(&mut self, path: &str, fields: Table, order: &str) {
+        let mut fields = Vec::from_iter(fields);
+        fields.sort_by_cached_key(|(key, _)| order.split(' ').position(|known| known == key).unwrap_or(0));
+        for (key, value) in fields {
+            match value {
+                Value::Table(check) if key == "health" => {
+                    self.section(&format!("[{path}.health]"));
+                    self.fields(path, check, CHECK_FIELDS);
+                }
+                Value::Array(backends) if key == "backend" => {
+                    for backend in backends {
+                        let Value::Table(backend) = backend else { continue };
+                        self.section("[[service.backend]]");
+                        self.fields("service.backend", backend, SERVICE_FIELDS);
+                    }
+                }
+                Value::String(text) if text.contains('\n') => {
+                    self.line(&format!("{key} = \"{}\"", on_one_line(&text)))
+                }
+                _ if key == "priority" => self.line(&format!("{key} = {value}    # this machine's")),
+                _ => self.field(&key, value),
+            }
         }
     }
+}
+
+/// Escapes a text for a basic string. The `toml` crate would spread a text with line breaks over several lines.
+fn on_one_line(text: &str) -> String {
+    let escape = |character: char| match character {
+        '"' | '\\' | '\r' | '\n' | '\t' => character.escape_default().to_string(),
+        ' '..='~' => character.to_string(),
+        _ => format!("\\U{:08X}", u32::from(character)),
+    };
+    text.chars().map(escape).collect()
 }

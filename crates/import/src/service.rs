@@ -1,33 +1,26 @@
-//! A service as it appears in the output.
+//! The definition of an IPVS service, with the lines that its parts come from. A part that is invalid gets a note there.
 
 use std::net::IpAddr;
-use std::time::Duration;
 
-use phalanx_config::Protocol;
+use phalanx_config::{
+    BackendDefinition, CheckProtocol, ForwardingMethod, HealthDefinition, Protocol, ServiceDefinition,
+};
 
-use crate::Previous;
-use crate::ipvs::{Check, Method, Ports, Probe};
+use crate::ipvs::Ports;
 use crate::notes::{At, Location, Notes};
+use crate::{definition, render};
 
 #[derive(Clone)]
 pub(crate) struct Service {
     pub(crate) location: Location,
-    pub(crate) address: IpAddr,
     pub(crate) ports: Ports,
-    pub(crate) protocol: Protocol,
-    pub(crate) method: Method,
-    /// Where the VIP is answered, if it is in no subnet of this host.
-    pub(crate) interface: Option<String>,
-    pub(crate) is_stateless: bool,
-    pub(crate) has_affinity: bool,
-    pub(crate) affinity_prefix: Option<At<u8>>,
-    pub(crate) affinity_timeout: Option<Duration>,
-    pub(crate) has_least_connections: bool,
-    pub(crate) idle_timeout: Option<At<Duration>>,
-    pub(crate) gateway: Option<At<IpAddr>>,
+    /// The definition without the backends.
+    pub(crate) settings: ServiceDefinition,
+    pub(crate) affinity_prefix_line: Option<Location>,
+    pub(crate) idle_timeout_line: Option<Location>,
+    pub(crate) gateway_line: Option<Location>,
     /// True if the input does not show which floating address the backends route through.
     pub(crate) is_gateway_guessed: bool,
-    pub(crate) previous: Option<Previous>,
     pub(crate) backends: Vec<Backend>,
 }
 
@@ -39,20 +32,41 @@ pub(crate) struct Backend {
     pub(crate) port: Option<u16>,
     pub(crate) weight: u32,
     pub(crate) is_spare: bool,
-    /// The check's `address` is `None` or the VIP, and its `port` is `None` where the default applies.
-    pub(crate) check: Option<At<Check>>,
+    pub(crate) check: Option<At<HealthDefinition>>,
 }
 
 impl Service {
-    /// Returns a name that is unique, because it consists of the protocol, the VIP and the ports.
     pub(crate) fn name(&self) -> String {
-        format!("{}-{}-{}", self.protocol.as_str(), self.address, self.ports).replace(':', "_")
+        self.settings.name.clone().unwrap_or_default()
+    }
+
+    pub(crate) fn protocol(&self) -> Protocol {
+        self.settings.protocol.unwrap_or_default()
+    }
+
+    pub(crate) fn is_nat(&self) -> bool {
+        self.settings.method == ForwardingMethod::Nat
+    }
+
+    /// Returns the service's sections.
+    pub(crate) fn text(&self) -> String {
+        let backends = self.backends.iter().map(|backend| BackendDefinition {
+            address: Some(backend.address),
+            port: backend.port,
+            weight: Some(backend.weight),
+            spare: backend.is_spare.then_some(true),
+            health: backend.check.as_ref().map(|at| at.value.clone()),
+            ..Default::default()
+        });
+        let mut whole = self.settings.clone();
+        definition::set_backends(&mut whole, backends.collect());
+        render::service(&self.location, &whole)
     }
 
     /// Notes the checks that `phalanx apply` refuses.
     pub(crate) fn note_scripts(&self, notes: &mut Notes) {
         for check in self.backends.iter().filter_map(|backend| backend.check.as_ref()) {
-            if matches!(check.value.probe, Probe::Script(_)) {
+            if check.value.kind == CheckProtocol::Script {
                 let what =
                     "`phalanx apply` refuses script checks, so put this service into the configuration file";
                 notes.review(&check.location, what);

@@ -4,12 +4,11 @@ use std::cell::Cell;
 use std::path::Path;
 
 use phalanx_config::init::check_draft;
-use phalanx_config::{ConfigError, Environment};
+use phalanx_config::{ConfigError, Environment, ServiceDefinition};
 
 use crate::files::MAX_BYTES;
 use crate::limits::MAX_VALIDATED_BYTES;
 use crate::notes::{Location, Notes, Refusal};
-use crate::render;
 use crate::service::{Backend, Service};
 
 pub(crate) struct Validator<'a> {
@@ -65,13 +64,15 @@ impl<'a> Validator<'a> {
                 continue;
             }
             let (location, what) = (service.location.clone(), format!("service {}", service.name()));
-            let previous = service.previous.take();
+            let previous = service.settings.previous.take();
+            let previous_method = service.settings.previous_method.take();
             let repaired = self.repair(service, notes);
             self.check_budget(&location)?;
             match repaired {
-                Ok(repaired) => {
+                Ok(mut repaired) => {
                     // Without its takeover, a service would break connections that the operator expects to survive.
-                    let repaired = Service { previous, ..repaired };
+                    repaired.settings.previous = previous;
+                    repaired.settings.previous_method = previous_method;
                     self.check(&repaired)
                         .map_err(|why| location.refuse(format!("--previous does not fit: {why}")))?;
                     accepted.push(repaired);
@@ -85,21 +86,29 @@ impl<'a> Validator<'a> {
     /// Tries each optional part of a service by itself, and keeps those that are valid.
     fn repair(&self, mut service: Service, notes: &mut Notes) -> Result<Service, String> {
         let backends = std::mem::take(&mut service.backends);
-        let bare = Service { affinity_prefix: None, idle_timeout: None, gateway: None, ..service.clone() };
+        let mut bare = service.clone();
+        bare.settings =
+            ServiceDefinition { affinity_prefix: None, idle_timeout: None, gateway: None, ..bare.settings };
         self.check(&bare)?;
-        let mut fits = |trial: Service, location: &Location, what: &str| {
-            self.check(&trial).inspect_err(|why| notes.left_out(location, what, why)).is_ok()
-        };
-        service.affinity_prefix = service.affinity_prefix.filter(|at| {
-            let trial = Service { affinity_prefix: Some(at.clone()), ..bare.clone() };
-            fits(trial, &at.location, "the persistence granularity")
-        });
-        service.idle_timeout = service.idle_timeout.filter(|at| {
-            fits(Service { idle_timeout: Some(at.clone()), ..bare.clone() }, &at.location, "the timeout")
-        });
-        service.gateway = service.gateway.filter(|at| {
-            fits(Service { gateway: Some(at.clone()), ..bare.clone() }, &at.location, "the gateway")
-        });
+        type Transfer = fn(&ServiceDefinition, &mut ServiceDefinition);
+        let parts: [(&Option<Location>, &str, Transfer); 3] = [
+            (&bare.affinity_prefix_line, "the persistence granularity", |from, to| {
+                to.affinity_prefix = from.affinity_prefix
+            }),
+            (&bare.idle_timeout_line, "the timeout", |from, to| {
+                to.idle_timeout.clone_from(&from.idle_timeout)
+            }),
+            (&bare.gateway_line, "the gateway", |from, to| to.gateway = from.gateway),
+        ];
+        for (line, what, transfer) in parts {
+            let Some(line) = line else { continue };
+            let mut trial = bare.clone();
+            transfer(&service.settings, &mut trial.settings);
+            if let Err(why) = self.check(&trial) {
+                notes.left_out(line, what, why);
+                transfer(&bare.settings, &mut service.settings);
+            }
+        }
         service.backends = self.valid_backends(&bare, backends, notes);
         if service.backends.is_empty() {
             return Err("none of its backends is left".to_owned());
@@ -146,7 +155,7 @@ impl<'a> Validator<'a> {
     }
 
     fn check(&self, service: &Service) -> Result<(), String> {
-        self.document(&render::service(service)).map(drop)
+        self.document(&service.text()).map(drop)
     }
 
     fn errors(&self, text: &str) -> Vec<ConfigError> {

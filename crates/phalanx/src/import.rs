@@ -7,8 +7,9 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use ipnet::IpNet;
-use phalanx_config::{System, counted, keys, printable};
+use phalanx_config::{ForwardingMethod, System, counted, keys, printable};
 use phalanx_import::{
     Disk, Files as _, FirewallMark, Input, MAX_BYTES, Options, Previous, SecretFile, configuration_files,
     read_limited,
@@ -44,8 +45,8 @@ pub struct ImportArgs {
     #[arg(long, value_name = "ADDRESS")]
     previous: Option<IpAddr>,
     /// How members reach the previous load balancer [default: l2]
-    #[arg(long, value_name = "METHOD", requires = "previous", value_parser = ["l2", "ipip", "gue"])]
-    previous_method: Option<String>,
+    #[arg(long, value_name = "METHOD", requires = "previous", value_parser = previous_method())]
+    previous_method: Option<ForwardingMethod>,
     /// The packets that have a firewall mark: MARK=VIP:PORT, MARK=VIP:FIRST-LAST, or MARK=VIP for all ports. May be repeated.
     #[arg(long, value_name = "MARK=VIP:PORT")]
     fwmark: Vec<FirewallMark>,
@@ -228,6 +229,14 @@ fn provide_request(request: &SecretFile) -> Result<(), String> {
         }
     });
     Ok(())
+}
+
+fn previous_method() -> impl TypedValueParser<Value = ForwardingMethod> {
+    PossibleValuesParser::new(["l2", "ipip", "gue"]).map(|name| match name.as_str() {
+        "l2" => ForwardingMethod::L2,
+        "ipip" => ForwardingMethod::Ipip,
+        _ => ForwardingMethod::Gue,
+    })
 }
 
 fn source_prefix(text: &str) -> Result<IpNet, &'static str> {

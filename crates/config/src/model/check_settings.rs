@@ -13,7 +13,7 @@ use crate::{
 
 settings! {
     /// A health check, with the fields of `[service.health]` in the configuration file.
-    #[derive(Default)]
+    #[derive(Default, Eq, Hash)]
     pub struct HealthDefinition {
         /// `tcp` passes if the connection is accepted, and the expected reply arrives if there is one. `udp` sends a datagram
         /// and fails on an ICMP error; silence passes unless a reply is expected. `http` passes if a request returns the expected

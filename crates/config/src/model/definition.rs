@@ -44,7 +44,7 @@ pub enum Affinity {
 }
 
 /// The value of `health.expect_status`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(untagged)]
 pub enum StatusList {
     /// One status or range.
@@ -54,7 +54,7 @@ pub enum StatusList {
 }
 
 /// An HTTP status, or a range of them.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(untagged)]
 pub enum StatusRange {
     /// A status from 100 to 599.
@@ -64,7 +64,7 @@ pub enum StatusRange {
 }
 
 /// The value of `health.expect_length`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(untagged)]
 pub enum ReplyLength {
     /// A number of bytes.
@@ -102,7 +102,7 @@ impl From<Method> for ForwardingMethod {
 }
 
 /// The values of `health.kind`: the protocol of a health check.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum CheckProtocol {
     /// The backend must accept a TCP connection, and send the expected reply if there is one.

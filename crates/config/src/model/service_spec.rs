@@ -178,7 +178,7 @@ pub enum CheckTarget {
 }
 
 /// The values of `health.on_failure`: what happens to the connections of an unhealthy backend.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum OnFailure {
     /// Keep the connections, in case the backend recovers before the client gives up.
@@ -189,7 +189,7 @@ pub enum OnFailure {
 }
 
 /// The values of `health.on_recovery`: what happens when a backend that failed passes its checks again.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum OnRecovery {
     /// The backend takes new connections again.

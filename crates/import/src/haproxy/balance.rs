@@ -3,20 +3,21 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use phalanx_config::MAX_AFFINITY_TIMEOUT;
+use phalanx_config::{Affinity, Balance, MAX_AFFINITY_TIMEOUT, ServiceDefinition};
 
 use super::keywords::PAYLOAD;
 use super::proxy::Proxy;
 use super::sections::Line;
 use super::server::Server;
 use super::{Obstacle, values};
+use crate::definition::duration;
 use crate::notes::{Location, Notes};
 
 /// HAProxy's default of `retries`.
 const RETRIES: u32 = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Choice {
+pub(super) enum Choice {
     Hash,
     LeastConnections,
     /// The first usable server takes all connections.
@@ -34,13 +35,13 @@ impl Choice {
     }
 }
 
-pub(crate) struct Balance {
-    pub(crate) choice: Choice,
-    pub(crate) slow_start: Option<Duration>,
-    pub(crate) retries: u32,
-}
-
-pub(super) fn read(proxy: &Proxy<'_>, section: &Location, notes: &mut Notes) -> Result<Balance, Obstacle> {
+/// Writes the settings to `service`, except those of the spares.
+pub(super) fn read(
+    proxy: &Proxy<'_>,
+    section: &Location,
+    service: &mut ServiceDefinition,
+    notes: &mut Notes,
+) -> Result<Choice, Obstacle> {
     let location = proxy.balance.map_or(section, |line| &line.location);
     let mut choice = proxy.balance.map_or(Ok(Choice::Hash), |line| algorithm(line, proxy))?;
     if let Some(sticky) = stickiness(proxy, notes)? {
@@ -63,7 +64,9 @@ pub(super) fn read(proxy: &Proxy<'_>, section: &Location, notes: &mut Notes) -> 
         Choice::Hash => notes.usual(location, "balance roundrobin"),
         Choice::First => notes
             .changed(location, "all servers but the first become spares, which are used in HAProxy's order"),
-        Choice::Client(_) => {
+        Choice::Client(timeout) => {
+            service.affinity = Some(Affinity::Client);
+            service.affinity_timeout = timeout.map(duration);
             notes.rerouted(location, "client affinity may give a client another backend than HAProxy did")
         }
         Choice::StickyFirst => {
@@ -72,13 +75,11 @@ pub(super) fn read(proxy: &Proxy<'_>, section: &Location, notes: &mut Notes) -> 
                         drained until `phalanx undrain`, and then takes new connections from any later one";
             notes.review_traffic(proxy.sticks.first().map_or(location, |line| &line.location), what);
         }
-        Choice::LeastConnections => {}
+        Choice::LeastConnections => service.balance = Some(Balance::LeastConnections),
     }
-    Ok(Balance {
-        choice,
-        slow_start: slow_start(proxy, choice, notes)?,
-        retries: retries(proxy, choice, section, notes)?,
-    })
+    service.slow_start = slow_start(proxy, choice, notes)?.map(duration);
+    service.retries = Some(retries(proxy, choice, section, notes)?);
+    Ok(choice)
 }
 
 /// Returns the servers as `balance first` uses them: by id, with the backups last.

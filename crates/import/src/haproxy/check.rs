@@ -1,14 +1,14 @@
 //! Combines a proxy's probe with a server's options to that server's health check.
 
-use std::rc::Rc;
 use std::time::Duration;
 
-use phalanx_config::DatabaseRole;
+use phalanx_config::{CheckProtocol, DatabaseRole, HealthDefinition, OnFailure};
 
-use super::probe::{Connect, Probe, Reply};
+use super::probe::Probe;
 use super::proxy::Proxy;
 use super::server::Server;
 use super::{Obstacle, values};
+use crate::definition::duration;
 use crate::notes::Notes;
 
 /// HAProxy's defaults of `inter`, `rise` and `fall`.
@@ -21,30 +21,12 @@ const NOT_IN_FORCE: &str = "the check's connect rule overrides it, or the check 
 /// The port of Patroni's REST API, on which `/` passes only on the primary.
 const PATRONI_PORT: u16 = 8008;
 
-#[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Check {
-    pub(crate) probe: Rc<Probe>,
-    pub(crate) tls: bool,
-    /// The TLS server name, which is used unless the probe has a host.
-    pub(crate) sni: Option<String>,
-    /// `None` stands for the backend's port.
-    pub(crate) port: Option<u16>,
-    pub(crate) interval: Duration,
-    pub(crate) retry_interval: Duration,
-    pub(crate) timeout: Duration,
-    /// At most `timeout`.
-    pub(crate) connect_timeout: Duration,
-    pub(crate) rise: u32,
-    pub(crate) fall: u32,
-    pub(crate) ends_connections: bool,
-}
-
 pub(super) fn of_server(
     server: &Server<'_>,
     proxy: &Proxy<'_>,
-    (probe, connect): &(Rc<Probe>, Connect),
+    Probe { settings: probe, connect, .. }: &Probe,
     notes: &mut Notes,
-) -> Result<Check, Obstacle> {
+) -> Result<HealthDefinition, Obstacle> {
     let options = &server.options;
     let location = &server.line.location;
     let time = |name| options.get(name).map(|set| values::time(set.value, set.line)).transpose();
@@ -78,32 +60,38 @@ pub(super) fn of_server(
     let intervals = Duration::from_millis(100)..=Duration::from_secs(600);
     let timeouts = Duration::from_millis(10)..=Duration::from_secs(60);
     let timeout = values::limited(timeout, timeouts.clone(), "the check's timeout", location, notes);
-    Ok(Check {
-        probe: Rc::clone(probe),
-        tls,
-        sni,
+    let connect_timeout = connect_timeout.clamp(*timeouts.start(), timeout);
+    let retry_interval = time("fastinter")?.unwrap_or(interval);
+    let retry_interval =
+        values::limited(retry_interval, intervals.clone(), "retry_interval", location, notes);
+    let interval = values::limited(interval, intervals, "interval", location, notes);
+    let mut check = HealthDefinition {
         port: connect.port.or(port),
-        interval: values::limited(interval, intervals.clone(), "interval", location, notes),
-        retry_interval: values::limited(
-            time("fastinter")?.unwrap_or(interval),
-            intervals,
-            "retry_interval",
-            location,
-            notes,
-        ),
-        timeout,
-        connect_timeout: connect_timeout.clamp(*timeouts.start(), timeout),
-        rise: values::limited(count("rise")?.unwrap_or(RISE), 1..=100, "rise", location, notes),
-        fall: values::limited(count("fall")?.unwrap_or(FALL), 1..=100, "fall", location, notes),
-        ends_connections: ends_connections(server, notes),
-    })
+        interval: Some(duration(interval)),
+        retry_interval: (retry_interval != interval).then(|| duration(retry_interval)),
+        timeout: Some(duration(timeout)),
+        connect_timeout: (connect_timeout != timeout).then(|| duration(connect_timeout)),
+        rise: Some(values::limited(count("rise")?.unwrap_or(RISE), 1..=100, "rise", location, notes)),
+        fall: Some(values::limited(count("fall")?.unwrap_or(FALL), 1..=100, "fall", location, notes)),
+        on_failure: on_failure(server, notes),
+        ..probe.clone()
+    };
+    if tls && check.kind == CheckProtocol::Http {
+        check.kind = CheckProtocol::Https;
+        check.host = check.host.or(sni);
+    }
+    Ok(check)
+}
+
+fn only_connects(probe: &HealthDefinition) -> bool {
+    *probe == HealthDefinition::default()
 }
 
 /// Returns the time limits of the whole check and of its connection: see `timeout check` in HAProxy's manual.
-fn time_limits(proxy: &Proxy<'_>, probe: &Probe, interval: Duration) -> (Duration, Duration) {
+fn time_limits(proxy: &Proxy<'_>, probe: &HealthDefinition, interval: Duration) -> (Duration, Duration) {
     let Some(to_reply) = proxy.check_timeout else { return (interval, interval) };
     let to_connect = proxy.connect_timeout.map_or(interval, |timeout| timeout.min(interval));
-    if *probe == Probe::Tcp {
+    if only_connects(probe) {
         return (to_connect, to_connect);
     }
     // `timeout check` begins once the check is connected, which normally takes no time. With the sum of both limits, a
@@ -111,25 +99,27 @@ fn time_limits(proxy: &Proxy<'_>, probe: &Probe, interval: Duration) -> (Duratio
     (to_reply, to_connect)
 }
 
-pub(super) fn ends_connections(server: &Server<'_>, notes: &mut Notes) -> bool {
+pub(super) fn on_failure(server: &Server<'_>, notes: &mut Notes) -> Option<OnFailure> {
     let setting = server.options.get("on-marked-down");
     if let Some(set) = setting {
         let why = "both ends get a RST, once all members find the backend unhealthy";
         notes.harmless(&set.line.location, "shutdown-sessions becomes on_failure", why);
     }
-    setting.is_some()
+    setting.map(|_| OnFailure::Reset)
 }
 
 fn note_tls(
     server: &Server<'_>,
-    probe: &Probe,
+    probe: &HealthDefinition,
     sni: Option<&str>,
     notes: &mut Notes,
 ) -> Result<(), Obstacle> {
     let location = &server.line.location;
-    match probe {
-        Probe::Tcp => notes.changed(location, "the check only connects, without a TLS handshake"),
-        Probe::Http(http) => {
+    match probe.kind {
+        _ if only_connects(probe) => {
+            notes.changed(location, "the check only connects, without a TLS handshake")
+        }
+        CheckProtocol::Http => {
             if let Some(set) = server.options.get("crt") {
                 return Err(set
                     .line
@@ -138,7 +128,7 @@ fn note_tls(
             if server.options.get("verify").is_none_or(|set| set.value != "none") {
                 notes.changed(location, "the check does not verify the server's certificate");
             }
-            if sni.zip(http.host.as_deref()).is_some_and(|(sni, host)| !sni.eq_ignore_ascii_case(host)) {
+            if sni.zip(probe.host.as_deref()).is_some_and(|(sni, host)| !sni.eq_ignore_ascii_case(host)) {
                 notes.changed(location, "the check's Host header is also its TLS server name");
             }
         }
@@ -151,33 +141,23 @@ fn note_tls(
     Ok(())
 }
 
-impl Check {
-    /// Returns the role that the check selects, if it is a well-known one of Patroni or Redis.
-    pub(super) fn role(&self) -> Option<DatabaseRole> {
-        match &*self.probe {
-            Probe::Http(http) => match http.path.split('?').next()? {
-                "/primary" | "/master" | "/leader" | "/read-write" => Some(DatabaseRole::Primary),
-                "/" if self.port == Some(PATRONI_PORT) => Some(DatabaseRole::Primary),
-                "/replica" => Some(DatabaseRole::Replica),
-                "/sync"
-                | "/synchronous"
-                | "/async"
-                | "/asynchronous"
-                | "/quorum"
-                | "/read-only-sync"
-                | "/read-only-synchronous"
-                | "/read-only-quorum"
-                | "/standby-leader" => Some(DatabaseRole::Optional),
-                _ => None,
-            },
-            Probe::Exchange { expect: Reply::Contains(text) | Reply::Both { text, .. }, .. } => {
-                match text.trim() {
-                    "role:master" => Some(DatabaseRole::Primary),
-                    "role:slave" => Some(DatabaseRole::Replica),
-                    _ => None,
-                }
-            }
+/// Returns the role that a check selects, if it is a well-known one of Patroni or Redis.
+pub(super) fn role(check: &HealthDefinition) -> Option<DatabaseRole> {
+    let Some(path) = &check.path else {
+        return match check.expect.as_ref()?.trim() {
+            "role:master" => Some(DatabaseRole::Primary),
+            "role:slave" => Some(DatabaseRole::Replica),
             _ => None,
+        };
+    };
+    match path.split('?').next()? {
+        "/primary" | "/master" | "/leader" | "/read-write" => Some(DatabaseRole::Primary),
+        "/" if check.port == Some(PATRONI_PORT) => Some(DatabaseRole::Primary),
+        "/replica" => Some(DatabaseRole::Replica),
+        "/sync" | "/synchronous" | "/async" | "/asynchronous" | "/quorum" | "/standby-leader" => {
+            Some(DatabaseRole::Optional)
         }
+        "/read-only-sync" | "/read-only-synchronous" | "/read-only-quorum" => Some(DatabaseRole::Optional),
+        _ => None,
     }
 }

@@ -4,14 +4,13 @@ use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::rc::Rc;
 
-use ipnet::IpNet;
+use phalanx_config::ServiceDefinition;
 
 use super::address_set::AddressSet;
 use super::listeners::{self, Listener, Listeners};
 use super::names::{ServiceNames, Suffix};
-use super::pool::{Pool, Pools};
+use super::pool::Pools;
 use super::proxies::Proxies;
 use super::proxy::Proxy;
 use super::resolver::Resolver;
@@ -20,28 +19,20 @@ use super::sections::Kind;
 use super::{Obstacle, route};
 use crate::files::Files;
 use crate::ipvs::Ports;
-use crate::limits::{self, MAX_ENTRIES, MAX_RULE_STEPS};
+use crate::limits::{self, MAX_CHECK_BYTES, MAX_ENTRIES, MAX_RULE_STEPS};
 use crate::notes::{Location, Notes, Refusal};
+use crate::{SecretFile, definition};
 
-/// A service as it appears in the output, but without its source prefix.
-pub(crate) struct Service {
+pub(super) struct Service {
     /// The `bind` line.
-    pub(crate) location: Location,
+    pub(super) location: Location,
     /// The frontend, as notes name it.
-    pub(crate) section: String,
-    pub(crate) name: String,
-    pub(crate) socket: SocketAddr,
+    pub(super) section: String,
     /// True if the line is for all addresses, as `bind *` is.
-    pub(crate) is_wildcard: bool,
-    pub(crate) clients: Clients,
-    pub(crate) logs_connections: bool,
-    pub(crate) pool: Rc<Pool>,
-}
-
-pub(crate) enum Clients {
-    Allowed(Vec<IpNet>),
-    /// The list is empty if all clients are admitted.
-    Denied(Vec<IpNet>),
+    pub(super) is_wildcard: bool,
+    pub(super) port: u16,
+    /// It lacks `source` and `interface`.
+    pub(super) definition: ServiceDefinition,
 }
 
 #[derive(Default)]
@@ -51,6 +42,8 @@ pub(super) struct Converted {
     pub(super) remaining: Vec<(IpAddr, Ports)>,
     /// The number of services that are left out.
     pub(super) left_out: usize,
+    /// The requests that may have a password, by the value of `send_file`.
+    pub(super) secret_files: HashMap<String, SecretFile>,
 }
 
 /// Requests that have a password go to files in `directory`.
@@ -73,6 +66,7 @@ pub(super) fn services(
         used: HashSet::new(),
         steps: Cell::new(0),
         entries: 0,
+        check_bytes: 0,
         out: Converted::default(),
         notes,
     };
@@ -96,7 +90,7 @@ pub(super) fn services(
         ports.single().is_some_and(|port| converter.owners.contains_key(&SocketAddr::new(address, port)))
     };
     converter.out.remaining.retain(|socket| !is_imported(socket));
-    Ok(converter.out)
+    Ok(Converted { secret_files: converter.pools.into_secret_files(), ..converter.out })
 }
 
 /// Returns true if a frontend has no servers, and it or each of its backends is a statistics page.
@@ -129,6 +123,7 @@ struct Converter<'a> {
     steps: Cell<usize>,
     /// The number of services, backends and client prefixes.
     entries: usize,
+    check_bytes: usize,
     out: Converted,
     notes: &'a mut Notes,
 }
@@ -184,6 +179,7 @@ impl Converter<'_> {
             }
             limits::check(self.steps.get(), MAX_RULE_STEPS, "steps of rules", &section.location)?;
             limits::check(self.entries, MAX_ENTRIES, "services and backends", &section.location)?;
+            limits::check(self.check_bytes, MAX_CHECK_BYTES, "bytes of health checks", &section.location)?;
         }
         Ok(())
     }
@@ -204,38 +200,46 @@ impl Converter<'_> {
         let mut notes = Notes::default();
         let rules = Rules { proxy, socket, files: self.files, steps: &self.steps };
         let route = route::find(index, &rules, self.proxies, &mut notes)?;
-        let pool = self.pools.get(route.backend, socket.ip(), &mut self.resolver)?;
+        let mut service = self.pools.service(route.backend, socket, &mut self.resolver, &mut notes)?;
         if listener.is_wildcard {
             notes.usual(location, "bind *");
         }
         let log_format = proxy.log_format.filter(|_| !proxy.has_no_log);
         if let Some(line) = log_format {
             notes.usual(&line.location, "log");
+            service.log_connections = Some(true);
         }
-        let clients = clients(&route.clients);
-        let (Clients::Allowed(prefixes) | Clients::Denied(prefixes)) = &clients;
-        self.entries += 1 + pool.backends.len() + prefixes.len();
+        service.name = Some(self.names.add(&section.name, socket, suffix));
+        let prefixes = admit(&mut service, &route.clients);
+        self.entries += 1 + service.backend.len() + prefixes;
+        self.check_bytes += definition::checks(&service).map(definition::size).sum::<usize>();
         self.notes.extend(&notes);
-        self.notes.extend(&self.pools.take_notes(route.backend, socket.ip()));
         self.used.extend([index, route.backend]);
         self.owners.insert(socket, index);
         self.out.services.push(Service {
             location: location.clone(),
             section: section.label(),
-            name: self.names.add(&section.name, socket, suffix),
-            socket,
             is_wildcard: listener.is_wildcard,
-            clients,
-            logs_connections: log_format.is_some(),
-            pool,
+            port: socket.port(),
+            definition: service,
         });
         Ok(())
     }
 }
 
-/// Returns the shorter of the two lists that admit exactly these clients. A list beyond the import's limit is cut.
-fn clients(admitted: &AddressSet) -> Clients {
-    let allowed: Vec<IpNet> = admitted.prefixes().take(MAX_ENTRIES + 1).collect();
-    let denied: Vec<IpNet> = admitted.complement().prefixes().take(allowed.len()).collect();
-    if denied.len() < allowed.len() { Clients::Denied(denied) } else { Clients::Allowed(allowed) }
+/// Gives a service the shorter of the two lists that admit exactly these clients, and returns its length. A list beyond the
+/// import's limit is cut.
+fn admit(service: &mut ServiceDefinition, clients: &AddressSet) -> usize {
+    let list = |set: &AddressSet, most| -> Vec<String> {
+        set.prefixes().take(most).map(|prefix| prefix.to_string()).collect()
+    };
+    let allowed = list(clients, MAX_ENTRIES + 1);
+    let denied = list(&clients.complement(), allowed.len());
+    let length = denied.len();
+    if length < allowed.len() {
+        service.denied_sources = Some(denied).filter(|denied| !denied.is_empty());
+    } else {
+        service.allowed_sources = Some(allowed);
+    }
+    length
 }

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-use phalanx_config::HttpMethod;
+use phalanx_config::{CheckProtocol, HealthDefinition, HttpMethod};
 use regex_syntax::hir::{Class, Hir, HirKind, Look};
 
 use super::Obstacle;
-use super::probe::{Expect, HAS_PASSWORD, HttpProbe, MAX_TEXT, unsupported_expect};
+use super::probe::{Expect, HAS_PASSWORD, MAX_TEXT, unsupported_expect};
 use super::sections::Line;
+use crate::definition;
 use crate::keepalived::passwords::{Passwords, is_credential};
 use crate::notes::Notes;
 
@@ -29,13 +30,12 @@ const MAX_PATTERN: usize = 100;
 const MAX_NESTING: u32 = 8;
 
 /// `lines` has the option and the rules in their order, because a later part of the request replaces an earlier one.
-pub(super) fn read(lines: &[&Line], option: &Line, notes: &mut Notes) -> Result<HttpProbe, Obstacle> {
-    let mut probe = HttpProbe {
-        method: HttpMethod::Options,
-        path: "/".to_owned(),
-        host: None,
-        statuses: Vec::new(),
-        body: None,
+pub(super) fn read(lines: &[&Line], option: &Line, notes: &mut Notes) -> Result<HealthDefinition, Obstacle> {
+    let mut probe = HealthDefinition {
+        kind: CheckProtocol::Http,
+        method: Some(HttpMethod::Options),
+        path: Some("/".to_owned()),
+        ..Default::default()
     };
     let mut statuses: BTreeSet<u16> = STATUSES.collect();
     let mut expects = 0;
@@ -47,10 +47,10 @@ pub(super) fn read(lines: &[&Line], option: &Line, notes: &mut Notes) -> Result<
         }
         match line.words()[1..] {
             ["httpchk"] => {}
-            ["httpchk", path] => probe.path = read_path(path, line)?,
+            ["httpchk", path] => probe.path = Some(read_path(path, line)?),
             ["httpchk", method, path, ref version @ ..] => {
-                probe.method = read_method(method, line, notes)?;
-                probe.path = read_path(path, line)?;
+                probe.method = Some(read_method(method, line, notes)?);
+                probe.path = Some(read_path(path, line)?);
                 match *version {
                     // HAProxy 3.1 and later take the Host header as a fourth argument.
                     [version, host] if !version.contains('\n') => {
@@ -70,8 +70,8 @@ pub(super) fn read(lines: &[&Line], option: &Line, notes: &mut Notes) -> Result<
             ["expect", ref words @ ..] if expects < MAX_EXPECTS => {
                 expects += 1;
                 let expect = Expect::parse(words, line)?;
-                if let Some(text) = expect.text().filter(|_| probe.body.is_none()) {
-                    probe.body = Some(text);
+                if let Some(text) = expect.text().filter(|_| probe.expect_body.is_none()) {
+                    probe.expect_body = Some(text);
                 } else {
                     let matching = matching_statuses(&expect).ok_or_else(|| unsupported_expect(line))?;
                     statuses.retain(|status| matching.contains(status) != expect.is_negated);
@@ -89,16 +89,19 @@ pub(super) fn read(lines: &[&Line], option: &Line, notes: &mut Notes) -> Result<
     statuses.retain(|status| {
         (expects > 0 || DEFAULT_STATUSES.contains(status)) && !(disables_on_404 && *status == 404)
     });
+    let mut ranges: Vec<(u16, u16)> = Vec::new();
     for status in statuses {
-        match probe.statuses.last_mut() {
+        match ranges.last_mut() {
             Some((_, last)) if *last + 1 == status => *last = status,
-            _ => probe.statuses.push((status, status)),
+            _ => ranges.push((status, status)),
         }
     }
-    if probe.statuses.is_empty() {
+    if ranges.is_empty() {
         return Err(option.obstacle("no status passes its check"));
     }
     notes.usual(&option.location, "option httpchk");
+    probe.expect_status = Some(definition::statuses(&ranges));
+    probe.method = probe.method.filter(|method| *method != HttpMethod::Get);
     Ok(probe)
 }
 
@@ -123,7 +126,12 @@ fn read_path(text: &str, line: &Line) -> Result<String, Obstacle> {
 }
 
 /// Reads the headers that older files hide behind the version, as in `HTTP/1.1\r\nHost:\ www`.
-fn read_version(text: &str, probe: &mut HttpProbe, line: &Line, notes: &mut Notes) -> Result<(), Obstacle> {
+fn read_version(
+    text: &str,
+    probe: &mut HealthDefinition,
+    line: &Line,
+    notes: &mut Notes,
+) -> Result<(), Obstacle> {
     let mut lines = text.lines();
     if lines.next().is_some_and(|version| !matches!(version.trim(), "HTTP/1.0" | "HTTP/1.1")) {
         let what = "the check's version is more than HTTP/1.0 or HTTP/1.1, and is left out: set host if it names one";
@@ -138,7 +146,7 @@ fn read_version(text: &str, probe: &mut HttpProbe, line: &Line, notes: &mut Note
 
 fn read_send(
     mut words: &[&str],
-    probe: &mut HttpProbe,
+    probe: &mut HealthDefinition,
     line: &Line,
     notes: &mut Notes,
 ) -> Result<(), Obstacle> {
@@ -146,11 +154,11 @@ fn read_send(
         words = match *words {
             [] => return Ok(()),
             ["meth", method, ref rest @ ..] => {
-                probe.method = read_method(method, line, notes)?;
+                probe.method = Some(read_method(method, line, notes)?);
                 rest
             }
             ["uri", path, ref rest @ ..] => {
-                probe.path = read_path(path, line)?;
+                probe.path = Some(read_path(path, line)?);
                 rest
             }
             ["hdr", name, value, ref rest @ ..] => {
@@ -174,7 +182,7 @@ fn read_send(
 fn read_header(
     name: &str,
     value: &str,
-    probe: &mut HttpProbe,
+    probe: &mut HealthDefinition,
     line: &Line,
     notes: &mut Notes,
 ) -> Result<(), Obstacle> {

@@ -2,73 +2,52 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::rc::Rc;
 
-use phalanx_config::DatabaseRole;
+use phalanx_config::{
+    BackendDefinition, DatabaseRole, ForwardingMethod, HealthDefinition, OnMove, OnRecovery,
+    ServiceDefinition, Spares,
+};
 
-use super::balance::{self, Balance, Choice};
-use super::check::{self, Check};
-use super::probe::{self, Connect, Probe};
+use super::balance::{self, Choice};
+use super::probe::{self, Probe};
 use super::proxies::Proxies;
 use super::proxy::Proxy;
 use super::resolver::Resolver;
 use super::server::Server;
 use super::values::{self, Host};
-use super::{Obstacle, names};
-use crate::ipvs;
+use super::{Obstacle, check, names};
+use crate::limits::MAX_CHECK_BYTES;
 use crate::notes::Notes;
+use crate::{SecretFile, definition, ipvs};
 
 /// HAProxy's default weight.
 const WEIGHT: u32 = 1;
 
-/// The backends of a service, and the settings that choose among them.
-pub(crate) struct Pool {
-    pub(crate) balance: Balance,
-    pub(crate) uses_first_spare: bool,
-    pub(crate) resets_spares: bool,
-    pub(crate) role: Option<DatabaseRole>,
-    pub(crate) backends: Vec<Backend>,
-}
-
-pub(crate) struct Backend {
-    pub(crate) name: Option<String>,
-    pub(crate) address: IpAddr,
-    pub(crate) port: Port,
-    pub(crate) weight: u32,
-    pub(crate) is_spare: bool,
-    pub(crate) is_drained: bool,
-    pub(crate) check: Option<Check>,
+struct Pool {
+    /// The backends without their ports, and the settings that choose among them.
+    template: ServiceDefinition,
+    /// The port of each backend.
+    ports: Vec<Port>,
+    notes: Notes,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Port {
+enum Port {
     Fixed(u16),
     /// The difference from the port that the client connects to.
     Offset(i32),
 }
-
-impl Port {
-    /// The configuration reader rejects a result that is no port.
-    pub(crate) fn behind(self, service_port: u16) -> i64 {
-        match self {
-            Self::Fixed(port) => port.into(),
-            Self::Offset(offset) => i64::from(service_port) + i64::from(offset),
-        }
-    }
-}
-
-type Conversion = Result<(Rc<Pool>, Notes), Obstacle>;
 
 pub(super) struct Pools<'a> {
     proxies: &'a Proxies<'a>,
     /// The directory for requests that have a password.
     directory: &'a Path,
     /// The probe of each proxy, by its index. Each family has its own, so that each gets the notes.
-    probes: HashMap<(usize, bool), (Rc<Probe>, Connect)>,
-    /// The pool of each proxy, for IPv4 and for IPv6 VIPs, with its notes.
-    pools: HashMap<(usize, bool), Conversion>,
+    probes: HashMap<(usize, bool), Probe>,
+    /// The pool of each proxy, for IPv4 and for IPv6 VIPs.
+    pools: HashMap<(usize, bool), Result<Pool, Obstacle>>,
 }
 
 impl<'a> Pools<'a> {
@@ -76,49 +55,64 @@ impl<'a> Pools<'a> {
         Self { proxies, directory, probes: HashMap::new(), pools: HashMap::new() }
     }
 
-    /// Returns the pool of the proxy with this index, for the family of `vip`.
-    pub(super) fn get(
+    /// Returns a service on `socket` that has the servers of the proxy with this index. The first such service adds their notes.
+    pub(super) fn service(
         &mut self,
         index: usize,
-        vip: IpAddr,
-        resolver: &mut Resolver<'_>,
-    ) -> Result<Rc<Pool>, Obstacle> {
-        let key = (index, vip.is_ipv4());
-        if !self.pools.contains_key(&key) {
-            let mut notes = Notes::default();
-            let pool = self.convert(index, vip, resolver, &mut notes);
-            self.pools.insert(key, pool.map(|pool| (Rc::new(pool), notes)));
-        }
-        self.pools[&key].as_ref().map(|(pool, _)| Rc::clone(pool)).map_err(Clone::clone)
-    }
-
-    /// Returns the notes on a pool that is imported, the first time.
-    pub(super) fn take_notes(&mut self, index: usize, vip: IpAddr) -> Notes {
-        match self.pools.get_mut(&(index, vip.is_ipv4())) {
-            Some(Ok((_, notes))) => std::mem::take(notes),
-            _ => Notes::default(),
-        }
-    }
-
-    fn convert(
-        &mut self,
-        index: usize,
-        vip: IpAddr,
+        socket: SocketAddr,
         resolver: &mut Resolver<'_>,
         notes: &mut Notes,
-    ) -> Result<Pool, Obstacle> {
+    ) -> Result<ServiceDefinition, Obstacle> {
+        let section = &self.proxies.get(index).0.location;
+        let key = (index, socket.is_ipv4());
+        let pool = self.pools.remove(&key).unwrap_or_else(|| self.convert(index, socket.ip(), resolver));
+        let pool = self.pools.entry(key).or_insert(pool).as_mut().map_err(|obstacle| obstacle.clone())?;
+        let mut service =
+            ServiceDefinition { address: socket.ip(), port: socket.port().into(), ..pool.template.clone() };
+        for (backend, port) in service.backend.iter_mut().zip(&pool.ports) {
+            backend.port = Some(match *port {
+                Port::Fixed(port) => port,
+                Port::Offset(offset) => {
+                    u16::try_from(i64::from(socket.port()) + i64::from(offset)).map_err(|_| {
+                        section.with("a server's offset gives no port from 1 to 65535".to_owned())
+                    })?
+                }
+            });
+        }
+        notes.extend(&std::mem::take(&mut pool.notes));
+        Ok(service)
+    }
+
+    /// Returns the requests that may have a password, by the value of `send_file`.
+    pub(super) fn into_secret_files(self) -> HashMap<String, SecretFile> {
+        self.probes.into_values().filter_map(|probe| probe.settings.send_file.zip(probe.secret)).collect()
+    }
+
+    fn convert(&mut self, index: usize, vip: IpAddr, resolver: &mut Resolver<'_>) -> Result<Pool, Obstacle> {
         let (section, proxy) = self.proxies.get(index);
-        let balance = balance::read(proxy, &section.location, notes)?;
-        let mut backends = Vec::new();
+        let mut own_notes = Notes::default();
+        let notes = &mut own_notes;
+        let mut template = definition::template(vip, ForwardingMethod::Snat);
+        let choice = balance::read(proxy, &section.location, &mut template, notes)?;
+        let mut backends: Vec<BackendDefinition> = Vec::new();
+        let mut ports = Vec::new();
+        let mut check_bytes = 0;
         let mut sockets = HashSet::new();
         let mut names = HashSet::new();
         let mut first_loss = None;
         let mut servers: Vec<&Server<'_>> = proxy.servers.iter().collect();
-        if balance.choice.has_one_server() {
+        if choice.has_one_server() {
             servers = balance::in_order_of_use(proxy)?;
         }
         for server in servers {
-            let check = self.check(index, vip, server, notes)?;
+            let mut check = self.check(index, vip, server, notes)?;
+            if let Some(check) = &mut check {
+                check.on_recovery = (choice == Choice::StickyFirst).then_some(OnRecovery::Manual);
+                check_bytes += definition::size(check);
+                if check_bytes > MAX_CHECK_BYTES {
+                    return Err(server.line.obstacle("its checks are too large"));
+                }
+            }
             let (host, port) = endpoint(server)?;
             let address = match address(server, &host, vip, resolver, notes) {
                 Ok(address) if address.is_loopback() => {
@@ -152,27 +146,25 @@ impl<'a> Pools<'a> {
             }
             let weight =
                 server.options.get("weight").map_or(Ok(WEIGHT), |set| values::number(set.value, set.line))?;
-            backends.push(Backend {
+            let is_spare = server.options.has("backup") || choice.has_one_server() && !backends.is_empty();
+            ports.push(port);
+            backends.push(BackendDefinition {
                 name: names::of_backend(server.name).filter(|name| names.insert(name.clone())),
-                address,
-                port,
-                weight,
-                is_spare: server.options.has("backup"),
-                is_drained: server.options.has("disabled"),
-                check,
+                address: Some(address),
+                weight: Some(weight),
+                spare: is_spare.then_some(true),
+                drain: server.options.has("disabled").then_some(true),
+                health: check,
+                ..Default::default()
             });
         }
         if let Some(obstacle) = first_loss.filter(|_| backends.is_empty()) {
             return Err(obstacle);
         }
-        if balance.choice.has_one_server() {
-            backends.iter_mut().skip(1).for_each(|backend| backend.is_spare = true);
-        }
-        // The reader takes a service whose weights are all 0 for a mistake, unless the backends are drained.
-        if backends.iter().all(|backend| backend.weight == 0) {
-            backends.iter_mut().for_each(|backend| backend.is_drained = true);
-        }
-        let role = backends.iter().find_map(|backend| backend.check.as_ref()).and_then(Check::role);
+        let role = backends.iter().find_map(|backend| backend.health.as_ref()).and_then(check::role);
+        template.primary_only = (role == Some(DatabaseRole::Primary)).then_some(true);
+        template.replicas_only = (role == Some(DatabaseRole::Replica)).then_some(true);
+        template.may_be_empty = (role == Some(DatabaseRole::Optional)).then_some(true);
         if role.is_some() {
             let why = "the check tells a server's role, so members do not report its expected failures";
             notes.harmless(&section.location, "primary_only, replicas_only or may_be_empty is added", why);
@@ -182,9 +174,12 @@ impl<'a> Pools<'a> {
                 single_primary = true to make new connections wait instead";
             notes.review(&section.location, advice);
         }
-        let uses_first_spare = balance.choice.has_one_server() || !proxy.uses_all_backups;
-        let resets_spares = resets_spares(proxy, balance.choice, notes);
-        Ok(Pool { balance, uses_first_spare, resets_spares, role, backends })
+        let uses_first_spare = choice.has_one_server() || !proxy.uses_all_backups;
+        let has_spare = backends.iter().any(|backend| backend.spare.is_some());
+        template.spares = (has_spare && uses_first_spare).then_some(Spares::First);
+        template.on_move = resets_spares(proxy, choice, notes).then_some(OnMove::Reset);
+        definition::set_backends(&mut template, backends);
+        Ok(Pool { template, ports, notes: own_notes })
     }
 
     /// Returns the check of a server of the proxy with this index: its own, or that of the server which it tracks.
@@ -194,7 +189,7 @@ impl<'a> Pools<'a> {
         vip: IpAddr,
         server: &Server<'_>,
         notes: &mut Notes,
-    ) -> Result<Option<Check>, Obstacle> {
+    ) -> Result<Option<HealthDefinition>, Obstacle> {
         let Some(track) = server.options.get("track") else {
             if server.options.has("check") {
                 return self.own_check(index, vip, server, notes).map(Some);
@@ -222,7 +217,7 @@ impl<'a> Pools<'a> {
         if tracked.options.has("addr") || tracked.options.has("disabled") || port.is_none() {
             return Err(unfit());
         }
-        Ok(Some(Check { port, ends_connections: check::ends_connections(server, notes), ..check }))
+        Ok(Some(HealthDefinition { port, on_failure: check::on_failure(server, notes), ..check }))
     }
 
     fn own_check(
@@ -231,14 +226,13 @@ impl<'a> Pools<'a> {
         vip: IpAddr,
         server: &Server<'_>,
         notes: &mut Notes,
-    ) -> Result<Check, Obstacle> {
+    ) -> Result<HealthDefinition, Obstacle> {
         let (section, proxy) = self.proxies.get(index);
         let probe = match self.probes.entry((index, vip.is_ipv4())) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => {
                 let request_file = self.directory.join(format!("{}.request", section.name));
-                let (probe, connect) = probe::read(&proxy.check, &request_file, notes)?;
-                new.insert((Rc::new(probe), connect))
+                new.insert(probe::read(&proxy.check, &request_file, notes)?)
             }
         };
         check::of_server(server, proxy, probe, notes)

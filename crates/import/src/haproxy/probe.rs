@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use phalanx_config::{BytePattern, HttpMethod, SecretBytes};
+use phalanx_config::{BytePattern, CheckProtocol, HealthDefinition};
 
 use super::check_lines::CheckLines;
 use super::keywords::{self, PROXY_PROTOCOL};
@@ -17,42 +17,14 @@ use crate::notes::Notes;
 /// The longest text that a check can expect, and the longest path that is imported.
 pub(super) const MAX_TEXT: usize = 1024;
 
-#[derive(PartialEq, Eq)]
-pub(crate) enum Probe {
-    Tcp,
-    Exchange { send: Option<Request>, expect: Reply },
-    Http(HttpProbe),
-    Mysql { user: String },
-    Postgres { user: String },
-}
-
-#[derive(PartialEq, Eq)]
-pub(crate) enum Request {
-    Plain(Vec<u8>),
-    /// A request that may have a password.
-    File(SecretFile),
-}
-
-#[derive(PartialEq, Eq)]
-pub(crate) enum Reply {
-    Contains(String),
-    /// The value of `expect_hex`.
-    Begins(String),
-    /// The values of `expect_hex` and `expect`.
-    Both {
-        start: String,
-        text: String,
-    },
-}
-
-#[derive(PartialEq, Eq)]
-pub(crate) struct HttpProbe {
-    pub(crate) method: HttpMethod,
-    pub(crate) path: String,
-    pub(crate) host: Option<String>,
-    /// The first and last status of each accepted range.
-    pub(crate) statuses: Vec<(u16, u16)>,
-    pub(crate) body: Option<String>,
+/// The part of a check that all servers of a proxy share.
+#[derive(Default)]
+pub(super) struct Probe {
+    /// The kind, the request and the expected reply.
+    pub(super) settings: HealthDefinition,
+    pub(super) connect: Connect,
+    /// The request, if it may have a password.
+    pub(super) secret: Option<SecretFile>,
 }
 
 /// A `connect` rule.
@@ -70,65 +42,62 @@ pub(super) fn read(
     check: &CheckLines<'_>,
     request_file: &Path,
     notes: &mut Notes,
-) -> Result<(Probe, Connect), Obstacle> {
+) -> Result<Probe, Obstacle> {
     check.note_unused(notes);
-    let Some(option) = check.option else { return Ok((Probe::Tcp, Connect::default())) };
+    let Some(option) = check.option else { return Ok(Probe::default()) };
     let lines = check.in_force();
     lines.iter().for_each(|line| note_minor_words(line, notes));
     let (connect, rules) = split_connect(lines, notes)?;
     let mut changed = |what: &str| notes.changed(&option.location, what);
-    let text = |text: &str| Reply::Contains(text.to_owned());
-    let probe = match option.words()[1..] {
+    let greeting = |digits: String| HealthDefinition { expect_hex: Some(digits), ..Default::default() };
+    let login =
+        |kind, user: &str| HealthDefinition { kind, user: Some(user.to_owned()), ..Default::default() };
+    let mut secret = None;
+    let settings = match option.words()[1..] {
         ["httpchk", ..] => {
             if let Some(line) = check.rule_without_own_option() {
                 let what =
                     "the check combines this rule with the request in defaults, which HAProxy 2.6 does not";
                 notes.review_traffic(&line.location, what);
             }
-            Probe::Http(http_check::read(&rules, option, notes)?)
+            http_check::read(&rules, option, notes)?
         }
-        ["tcp-check", ..] => match tcp_check::read(&rules, notes)? {
-            None => Probe::Tcp,
-            Some(tcp_check::Dialogue { request, is_secret, expect }) => {
-                let send = if request.is_empty() {
-                    None
-                } else if is_secret {
-                    Some(Request::File(SecretFile {
-                        path: request_file.to_owned(),
-                        content: SecretBytes(request),
-                    }))
-                } else {
-                    Some(Request::Plain(request))
-                };
-                Probe::Exchange { send, expect }
-            }
+        ["tcp-check", ..] => {
+            let (settings, file) = tcp_check::read(&rules, request_file, notes)?;
+            secret = file;
+            settings
+        }
+        ["redis-check", ..] => HealthDefinition {
+            send: Some("PING\r\n".to_owned()),
+            expect: Some("+PONG".to_owned()),
+            ..Default::default()
         },
-        ["redis-check", ..] => {
-            Probe::Exchange { send: Some(Request::Plain(b"PING\r\n".to_vec())), expect: text("+PONG") }
-        }
         ["mysql-check" | "pgsql-check", "user", ..] if option.has_secret => {
             return Err(option.obstacle(HAS_PASSWORD));
         }
-        ["mysql-check", "user", user, ..] => Probe::Mysql { user: user.to_owned() },
+        ["mysql-check", "user", user, ..] => login(CheckProtocol::Mysql, user),
         ["mysql-check", ..] => {
             changed(
                 "without a user, the check only waits for the greeting, for which MySQL may block a member: use kind = \"mysql\"",
             );
             // Three bytes of length, packet number 0, and protocol version 10.
-            Probe::Exchange { send: None, expect: Reply::Begins("xx xx xx 00 0a".to_owned()) }
+            greeting("xx xx xx 00 0a".to_owned())
         }
-        ["pgsql-check", "user", user, ..] => Probe::Postgres { user: user.to_owned() },
+        // HAProxy names no database.
+        ["pgsql-check", "user", user, ..] => {
+            HealthDefinition { database: Some(String::new()), ..login(CheckProtocol::Postgres, user) }
+        }
         ["smtpchk", ..] => {
             changed(
                 "the check waits for the greeting, but sends no HELO, so a server that greets and then fails HELO passes",
             );
-            Probe::Exchange { send: None, expect: Reply::Begins(BytePattern::from(&b"2"[..]).to_string()) }
+            greeting(BytePattern::from(&b"2"[..]).to_string())
         }
         [name @ ("ssl-hello-chk" | "ldap-check" | "spop-check" | "pgsql-check"), ..] => {
             changed(&format!(
                 "{name} becomes a TCP check, which only connects and so passes a server that hangs or replies with an error"
             ));
-            Probe::Tcp
+            HealthDefinition::default()
         }
         ["external-check", ..] => {
             return Err(option.obstacle(
@@ -137,7 +106,7 @@ pub(super) fn read(
         }
         ref words => return Err(option.obstacle(keywords::unknown(words[0]))),
     };
-    Ok((probe, connect))
+    Ok(Probe { settings, connect, secret })
 }
 
 pub(super) const HAS_PASSWORD: &str = "its check seems to have a password, which the admin API would show: use a script check, or replace a variable that is no password with its value";

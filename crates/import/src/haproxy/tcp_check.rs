@@ -1,14 +1,16 @@
 //! Converts the dialogue of `tcp-check` rules to one request and one expected reply.
 
-use phalanx_config::{BytePattern, Exchange};
+use std::path::Path;
+
+use phalanx_config::{BytePattern, Exchange, HealthDefinition, SecretBytes};
 
 use super::Obstacle;
 use super::keywords::is_among;
-use super::probe::{Expect, Reply, unsupported_expect};
+use super::probe::{Expect, unsupported_expect};
 use super::sections::Line;
 use super::words::hex_byte;
-use crate::REDIS_QUIT;
 use crate::notes::Notes;
+use crate::{REDIS_QUIT, SecretFile};
 
 /// The words of the requests that are printed. Any other word may be a password.
 const PUBLIC_WORDS: &str = "/ /health /healthz get head http/1.0 info isro mntr noop options persistence ping quit \
@@ -17,11 +19,11 @@ const PUBLIC_WORDS: &str = "/ /health /healthz get head http/1.0 info isro mntr 
 /// The protocol headers of AMQP 0-9-1 and 1.0.
 const PUBLIC_REQUESTS: [&[u8]; 2] = [b"AMQP\x00\x00\x09\x01", b"AMQP\x00\x01\x00\x00"];
 
-pub(super) struct Dialogue {
-    pub(super) request: Vec<u8>,
-    /// True if the request may have a password.
-    pub(super) is_secret: bool,
-    pub(super) expect: Reply,
+#[derive(PartialEq, Eq)]
+enum Reply {
+    Contains(String),
+    /// The value of `expect_hex`.
+    Begins(String),
 }
 
 /// An `expect` rule, with the number of bytes that are sent before it.
@@ -31,8 +33,13 @@ struct Step<'a> {
     reply: Reply,
 }
 
-/// Returns `None` if the check expects nothing.
-pub(super) fn read(rules: &[&Line], notes: &mut Notes) -> Result<Option<Dialogue>, Obstacle> {
+/// Returns the request and the expected reply. A request that may have a password goes to a file at `path`.
+pub(super) fn read(
+    rules: &[&Line],
+    path: &Path,
+    notes: &mut Notes,
+) -> Result<(HealthDefinition, Option<SecretFile>), Obstacle> {
+    let mut check = HealthDefinition::default();
     let mut request = Vec::new();
     let mut has_variable = false;
     let mut steps = Vec::new();
@@ -75,12 +82,12 @@ pub(super) fn read(rules: &[&Line], notes: &mut Notes) -> Result<Option<Dialogue
                 .changed(&line.location, "the check expects no reply, so it only connects and sends nothing");
         }
     }
-    let Some(deciding) = deciding(&steps)? else { return Ok(None) };
+    let Some(deciding) = deciding(&steps)? else { return Ok((check, None)) };
     let Step { line, sent, reply } = steps.remove(deciding);
     let (earlier, later) = steps.split_at(deciding);
     let (start, verified) = match reply {
         Reply::Contains(_) => redis_acknowledgements(earlier, &request),
-        _ => (String::new(), 0),
+        Reply::Begins(_) => (String::new(), 0),
     };
     for step in &earlier[verified..] {
         notes.review_traffic(&step.line.location, format!(
@@ -115,14 +122,25 @@ pub(super) fn read(rules: &[&Line], notes: &mut Notes) -> Result<Option<Dialogue
     if asks_for_role && is_redis_info(last_request) && sent + REDIS_QUIT.len() <= Exchange::MAX_REQUEST {
         request.extend(REDIS_QUIT);
     }
-    let expect = match reply {
-        Reply::Contains(text) if verified > 0 => {
-            Reply::Both { start: BytePattern::from(start.as_bytes()).to_string(), text }
+    match reply {
+        Reply::Contains(text) => {
+            check.expect = Some(text);
+            check.expect_hex = (verified > 0).then(|| BytePattern::from(start.as_bytes()).to_string());
         }
-        other => other,
-    };
-    let is_secret = has_variable || !is_public(&request);
-    Ok(Some(Dialogue { request, is_secret, expect }))
+        Reply::Begins(digits) => check.expect_hex = Some(digits),
+    }
+    if request.is_empty() {
+        return Ok((check, None));
+    }
+    if has_variable || !is_public(&request) {
+        check.send_file = Some(path.to_string_lossy().into_owned());
+        return Ok((check, Some(SecretFile { path: path.to_owned(), content: SecretBytes(request) })));
+    }
+    match std::str::from_utf8(&request) {
+        Ok(text) if !text.contains('\0') => check.send = Some(text.to_owned()),
+        _ => check.send_hex = Some(BytePattern::from(&request[..]).to_string()),
+    }
+    Ok((check, None))
 }
 
 /// Returns the bytes with which Redis acknowledges the leading `AUTH`, `SELECT` and `PING` steps, and the number of those.

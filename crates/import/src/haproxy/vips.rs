@@ -63,11 +63,11 @@ pub(super) fn replace_only_address(converted: &mut Converted, vips: &[IpAddr]) -
             let mut of_family = addresses.into_iter().filter(|address| address.is_ipv4() == is_ipv4);
             of_family.next().filter(|_| of_family.next().is_none())
         };
-        let bound = only(converted.services.iter().map(|service| service.socket.ip()).collect());
+        let bound = only(converted.services.iter().map(|service| service.definition.address).collect());
         let named = only(vips.iter().copied().collect());
         let Some((bound, named)) = bound.zip(named).filter(|(bound, named)| bound != named) else { continue };
-        for service in converted.services.iter_mut().filter(|service| service.socket.ip() == bound) {
-            service.socket.set_ip(named);
+        for service in converted.services.iter_mut().filter(|service| service.definition.address == bound) {
+            service.definition.address = named;
         }
         for (address, _) in converted.remaining.iter_mut().filter(|(address, _)| *address == bound) {
             *address = named;
@@ -79,7 +79,7 @@ pub(super) fn replace_only_address(converted: &mut Converted, vips: &[IpAddr]) -
 
 /// Returns a warning if `--vip` is given, and services have other addresses. A trial would take those from HAProxy.
 pub(super) fn warn_of_remaining(services: &[Service], vips: &[IpAddr]) -> Option<String> {
-    let addresses = services.iter().map(|service| service.socket.ip());
+    let addresses = services.iter().map(|service| service.definition.address);
     let remaining: BTreeSet<IpAddr> = addresses.filter(|address| !vips.contains(address)).collect();
     if vips.is_empty() || remaining.is_empty() {
         return None;
@@ -95,7 +95,7 @@ pub(super) fn warn_of_remaining(services: &[Service], vips: &[IpAddr]) -> Option
 
 /// Refuses the import if a service lacks its VIP, or if there is no source prefix.
 pub(super) fn require_addresses(services: &[Service], options: &Options) -> Result<(), Refusal> {
-    let without_vip = services.iter().find(|service| service.socket.ip().is_unspecified());
+    let without_vip = services.iter().find(|service| service.definition.address.is_unspecified());
     let mut messages = Vec::new();
     if without_vip.is_some() {
         messages.push(
@@ -105,7 +105,7 @@ pub(super) fn require_addresses(services: &[Service], options: &Options) -> Resu
     }
     if options.sources.is_empty() {
         let example =
-            services.iter().find_map(|service| example_prefix(service.pool.backends.first()?.address));
+            services.iter().find_map(|service| example_prefix(service.definition.backend.first()?.address?));
         messages.push(format!(
             "source NAT needs --source PREFIX: choose 8 or 16 aligned addresses (/29 or /28; for IPv6 /125 or /124) in the \
              members' subnet that no host and no DHCP range has{}",
@@ -136,7 +136,7 @@ pub(super) fn note_advertising(
     options: &Options,
     notes: &mut Notes,
 ) {
-    let used: HashSet<IpAddr> = services.iter().map(|service| service.socket.ip()).collect();
+    let used: HashSet<IpAddr> = services.iter().map(|service| service.definition.address).collect();
     for floating in director.floating.iter().filter(|floating| !used.contains(&floating.address)) {
         notes.not_advertised(
             &floating.location,
@@ -146,10 +146,10 @@ pub(super) fn note_advertising(
     }
     let floating = director.floating.iter().map(|floating| floating.address);
     let known: HashSet<IpAddr> = floating.chain(options.vips.iter().copied()).collect();
-    for service in services.iter().filter(|service| !known.contains(&service.socket.ip())) {
+    for service in services.iter().filter(|service| !known.contains(&service.definition.address)) {
         let what = format!(
             "the members will advertise {}, so it must be a VIP and not a machine's own address",
-            service.socket.ip()
+            service.definition.address
         );
         notes.review_traffic(&service.location, what);
     }

@@ -3,9 +3,12 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use phalanx_config::{CheckProtocol, HealthDefinition, OnFailure};
+
 use super::statement::{CHECKERS, Scope, Statement};
 use super::{Reader, defaults, http_check, leading_number, script_check, udp_check, unused};
-use crate::ipvs::{self, Check, Probe};
+use crate::definition::duration;
+use crate::ipvs::{self, Check};
 use crate::notes::At;
 
 /// The valid values of `interval`, `timeout` and `fall`.
@@ -54,7 +57,7 @@ fn check(blocks: [&Statement; 3], reader: &mut Reader<'_>) -> Result<Check, &'st
         None => defaults::delay_before_retry(&checker.keyword, interval),
     };
     let (mut address, mut port) = (None, None);
-    let timeout = if matches!(probe, Probe::Script(_)) {
+    let timeout = if probe.kind == CheckProtocol::Script {
         // 0 stands for the default, which is the virtual server's delay_loop even if the checker has its own.
         let own = time(Scope(&[checker]), "misc_timeout", Duration::ZERO, reader);
         own.filter(|at| !at.value.is_zero())
@@ -71,33 +74,43 @@ fn check(blocks: [&Statement; 3], reader: &mut Reader<'_>) -> Result<Check, &'st
         seconds(Scope(&[&own[..], &[real, server]].concat()), "connect_timeout", reader)
             .map_or(defaults::CONNECT_TIMEOUT, |at| limited(&at, "timeout", &TIMEOUTS, reader))
     };
-    Ok(Check {
-        probe,
-        address: address.map(|at| at.value),
+    let settings = HealthDefinition {
         port: port.map(|at| at.value),
-        interval,
-        retry_interval,
-        timeout,
-        fall,
-        ends_connections: !is_inhibited(real, server, reader),
-    })
+        interval: Some(duration(interval)),
+        retry_interval: (retry_interval != interval).then(|| duration(retry_interval)),
+        timeout: Some(duration(timeout)),
+        // keepalived restores a real server after one success.
+        rise: Some(1),
+        fall: Some(fall),
+        // A real server that is removed from IPVS has connections that carry nothing more.
+        on_failure: (!is_inhibited(real, server, reader)).then_some(OnFailure::Reset),
+        ..probe
+    };
+    Ok(Check { address: address.map(|at| at.value), settings })
 }
 
-fn probe(scope: Scope<'_>, reader: &mut Reader<'_>) -> Result<Probe, &'static str> {
+/// Returns a check's kind, its request and the expected reply.
+fn probe(scope: Scope<'_>, reader: &mut Reader<'_>) -> Result<HealthDefinition, &'static str> {
     let checker = scope.0[0];
     match checker.keyword.as_str() {
-        "tcp_check" => Ok(Probe::Tcp),
+        "tcp_check" => Ok(HealthDefinition::default()),
         "smtp_check" => {
             let what = "SMTP_CHECK becomes a TCP check that waits for the greeting 220, but sends neither HELO nor QUIT";
             reader.notes.changed(&checker.location, what);
-            Ok(Probe::Smtp)
+            Ok(HealthDefinition { expect: Some("220 ".to_owned()), ..Default::default() })
         }
         "udp_check" => udp_check::probe(checker, reader),
         "http_get" | "ssl_get" => http_check::probe(scope, reader),
         "dns_check" => {
-            let name = reader.name(checker.first(&["name"])).map(|at| at.value);
-            let record_type = reader.name(checker.last(&["type"])).map(|at| at.value.to_ascii_uppercase());
-            Ok(Probe::Dns { name, record_type })
+            let query_name = reader.name(checker.first(&["name"])).map(|at| at.value);
+            let written = reader
+                .name(checker.last(&["type"]))
+                .map(|at| toml::Value::from(at.value.to_ascii_uppercase()));
+            let query_type = written
+                .map(toml::Value::try_into)
+                .transpose()
+                .map_err(|_| "a check cannot query this record type")?;
+            Ok(HealthDefinition { kind: CheckProtocol::Dns, query_name, query_type, ..Default::default() })
         }
         "misc_check" => script_check::probe(checker, reader),
         _ => Err("Phalanx has no such check; use a script check"),

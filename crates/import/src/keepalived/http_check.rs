@@ -1,14 +1,15 @@
 //! Reads the request and the expected response of `HTTP_GET` and `SSL_GET`.
 
+use phalanx_config::{CheckProtocol, HealthDefinition};
 use regex_syntax::hir::HirKind;
 
 use super::statement::{Scope, Statement};
 use super::{Reader, defaults, quoting};
-use crate::ipvs::{self, HttpProbe, Probe};
 use crate::notes::At;
+use crate::{definition, ipvs};
 
 /// Reads the checker that is innermost in `scope`.
-pub(super) fn probe(scope: Scope<'_>, reader: &mut Reader<'_>) -> Result<Probe, &'static str> {
+pub(super) fn probe(scope: Scope<'_>, reader: &mut Reader<'_>) -> Result<HealthDefinition, &'static str> {
     let checker = scope.0[0];
     let (urls, pathless): (Vec<_>, Vec<_>) =
         checker.all(&["url"]).partition(|url| url.children().iter().any(|child| child.keyword == "path"));
@@ -27,7 +28,7 @@ pub(super) fn probe(scope: Scope<'_>, reader: &mut Reader<'_>) -> Result<Probe, 
         let why = "the URL seems to have a password, which is never copied, so the check only connects";
         reader.notes.lost(&statement.location, "the HTTP request", why);
         url.dismiss();
-        return Ok(Probe::Tcp);
+        return Ok(HealthDefinition::default());
     }
     let path =
         reader.value(path, "a path", |text| (!ipvs::has_delimited_variable(text)).then(|| text.to_owned()));
@@ -52,14 +53,15 @@ pub(super) fn probe(scope: Scope<'_>, reader: &mut Reader<'_>) -> Result<Probe, 
         reader.notes.changed(&checker.location, what);
     }
     reader.notes.harmless(&checker.location, checker.label(), "requests use HTTP/1.1 and another User-Agent");
-    Ok(Probe::Http(HttpProbe {
-        tls,
-        path,
+    Ok(HealthDefinition {
+        kind: if tls { CheckProtocol::Https } else { CheckProtocol::Http },
+        path: Some(path),
         host: host.map(|at| at.value),
-        statuses: statuses(url, reader),
-        body: body(url, reader),
-        md5: digest.map(|at| at.value),
-    }))
+        expect_status: Some(definition::statuses(&statuses(url, reader))),
+        expect_body: body(url, reader),
+        expect_md5: digest.map(|at| at.value),
+        ..Default::default()
+    })
 }
 
 /// Percent-encodes what a request line cannot contain. keepalived sends the path as it is (`request_template` in

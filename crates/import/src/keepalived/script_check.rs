@@ -3,9 +3,11 @@
 //! keepalived unquotes the first argument of `misc_path`, splits the result into words, and runs those without a shell
 //! (`misc_path_handler` in `check_misc.c`).
 
+use phalanx_config::HealthDefinition;
+
 use super::statement::Statement;
 use super::{Reader, passwords, quoting, users};
-use crate::ipvs::{self, Probe, Program};
+use crate::ipvs::{self, Program};
 
 /// A word that starts with one of these was probably written for a shell.
 const SHELL_OPERATORS: &[&str] = &["|", "&", ";", "<", ">", "2>", "1>"];
@@ -16,7 +18,7 @@ const PATH_SEARCH: &str = "/usr/bin/env";
 /// Runs a `misc_dynamic` script, for which only exit status 1 is a failure.
 const DYNAMIC_WRAPPER: [&str; 4] = ["/bin/sh", "-c", "\"$@\"; test $? -ne 1", "sh"];
 
-pub(super) fn probe(checker: &Statement, reader: &mut Reader<'_>) -> Result<Probe, &'static str> {
+pub(super) fn probe(checker: &Statement, reader: &mut Reader<'_>) -> Result<HealthDefinition, &'static str> {
     let path = checker.last(&["misc_path"]).ok_or("it has no misc_path")?;
     let mut command = command(path, reader)?;
     if let Some(dynamic) = checker.last(&["misc_dynamic"]) {
@@ -25,7 +27,7 @@ pub(super) fn probe(checker: &Statement, reader: &mut Reader<'_>) -> Result<Prob
         reader.notes.changed(&dynamic.location, what);
         command.splice(..0, DYNAMIC_WRAPPER.map(str::to_owned));
     }
-    Ok(Probe::Script(Program { command, run_as: users::of_block(checker, reader)? }))
+    Ok(Program { command, run_as: users::of_block(checker, reader)? }.into_check())
 }
 
 /// Reads the command that is the first argument of `path`.

@@ -1,15 +1,14 @@
 //! Reads a `UDP_CHECK`, by `check_udp.c` and `read_hex_str` in `parser.c`.
 
-use phalanx_config::BytePattern;
+use phalanx_config::{BytePattern, CheckProtocol, HealthDefinition, ReplyLength};
 
 use super::statement::{Scope, Statement};
 use super::{Reader, leading_number};
-use crate::ipvs::{Probe, UdpProbe};
 
 /// keepalived's default of `max_reply_length`.
 const MAX_REPLY_LENGTH: u16 = 255;
 
-pub(super) fn probe(checker: &Statement, reader: &mut Reader<'_>) -> Result<Probe, &'static str> {
+pub(super) fn probe(checker: &Statement, reader: &mut Reader<'_>) -> Result<HealthDefinition, &'static str> {
     let payload = reader.setting_with(Scope(&[checker]), &["payload"], "hexadecimal digits", |statement| {
         pattern(statement).filter(|pattern| pattern.bytes().is_some())
     });
@@ -27,7 +26,7 @@ pub(super) fn probe(checker: &Statement, reader: &mut Reader<'_>) -> Result<Prob
         }
         Some(statement.location.with(found?))
     });
-    let mut length = None;
+    let mut expect_length = None;
     if let Some(start) = &start {
         let mut limit = |keyword, default| {
             let written =
@@ -43,7 +42,7 @@ pub(super) fn probe(checker: &Statement, reader: &mut Reader<'_>) -> Result<Prob
             let what = "a reply that is shorter than the expected one fails, while keepalived compares only the bytes it has";
             reader.notes.changed(&start.location, what);
         }
-        length = Some((least, most));
+        expect_length = Some(ReplyLength::Range(format!("{least}-{most}")));
     } else {
         for statement in checker.all(&["min_reply_length", "max_reply_length"]) {
             reader.leave_out(
@@ -57,12 +56,16 @@ pub(super) fn probe(checker: &Statement, reader: &mut Reader<'_>) -> Result<Prob
                     that much later";
         reader.notes.changed(&checker.location, what);
     }
-    Ok(Probe::Udp(UdpProbe {
-        payload: payload.map(|at| at.value.to_string()),
-        needs_reply: required.is_some(),
-        start: start.map(|at| at.value.to_string()),
-        length,
-    }))
+    Ok(HealthDefinition {
+        kind: CheckProtocol::Udp,
+        // Some servers take an empty datagram for an error, and keepalived sends none.
+        send: payload.is_none().then(|| "health check".to_owned()),
+        send_hex: payload.map(|at| at.value.to_string()),
+        expect_reply: (required.is_some() && start.is_none()).then_some(true),
+        expect_hex: start.map(|at| at.value.to_string()),
+        expect_length,
+        ..Default::default()
+    })
 }
 
 /// Reads all arguments as bytes. A digit that is left over at the end of a word is a byte of its own.

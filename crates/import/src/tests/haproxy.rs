@@ -464,8 +464,11 @@ fn usual_differences_are_one_note_whose_link_explains_each() {
             assert!(explained.to_lowercase().contains(subject), "{subject}");
         }
     }
-    let particular: Vec<Note> =
-        converted(PATRONI).notes.into_iter().filter(|note| !note.is_summary()).collect();
+    let particular: Vec<Note> = run(PATRONI, &Options { services_only: true, ..usual() })
+        .notes
+        .into_iter()
+        .filter(|note| !note.is_summary())
+        .collect();
     assert!(matches!(&particular[..], [only] if only.message.contains("single_primary")), "{particular:#?}");
 }
 

@@ -21,6 +21,7 @@ fuzz_target!(|bytes: &[u8]| {
         variables: [("VIP", "10.0.1.100"), ("REDIS_PASSWORD", PASSWORD)]
             .map(|(name, value)| (name.into(), value.into()))
             .into(),
+        http_as_tcp: bytes.len().is_multiple_of(2),
         ..Options::default()
     };
     let bytes = &[b"defaults\n", bytes].concat();

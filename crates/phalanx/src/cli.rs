@@ -76,7 +76,7 @@ pub enum Command {
     Init(crate::init::InitArgs),
     /// Convert haproxy.cfg, keepalived.conf or the output of ipvsadm-save to a configuration.
     ///
-    /// Prints the configuration to stdout, and to stderr notes on what behaves differently, then a summary of the rest. The members start
+    /// Prints the configuration to stdout, and to stderr notes on what behaves differently, the most dangerous last. The members start
     /// without advertising their VIPs. If the cluster's key file does not exist, it is created.
     ///
     /// Exit status: 0 if a configuration was printed, 2 if the input was refused.

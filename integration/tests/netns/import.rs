@@ -5,6 +5,7 @@ use std::process::Command;
 use phalanx_integration::{FLOWS, Site, answers, program, text};
 
 mod haproxy;
+mod switch_over;
 
 #[test]
 fn imported_virtual_server_serves_clients_from_its_healthy_real_servers() {

@@ -118,6 +118,7 @@ metrics! {
     /// Only services with `backends = "members"` have it. A sum over the members above 1 shows a partition.
     SERVICE_VIP_HELD = Gauge "phalanx_service_vip_held" ["service"] "1 while this member has the service's VIP, else 0";
     SERVICE_FAIL_OPEN = Gauge "phalanx_service_fail_open" ["service"] "1 while no backend of the service is healthy and all are used, else 0";
+    /// It stays 0 for a service with `may_be_empty` whose backends only fail their checks.
     SERVICE_REFUSING = Gauge "phalanx_service_refusing" ["service"] "1 while the service has no usable backend and refuses new connections, else 0";
     CATALOG_LAGGING = Gauge "phalanx_catalog_lagging_members" [] "Active members that do not have the latest catalog in force and on disk";
     CATALOG_CONFLICTS = Gauge "phalanx_catalog_conflicts" [] "Conflicts that `phalanx services` lists: services that are not in force as written, and overwritten changes";

@@ -88,6 +88,40 @@ fn spare_stands_in_for_a_failed_backend() {
 }
 
 #[test]
+fn spare_loses_its_connections_when_the_regular_backend_returns_if_configured() {
+    let mut site = site(2, false);
+    let (services, flag) = services(&site, "down");
+    site.start(&services.replace("protocol = \"tcp\"", "on_move = \"reset\""));
+    std::fs::write(&flag, "").expect("write");
+    until_spares_are_used(&site, true);
+    let on_spare = connect_to(&site, SPARE);
+
+    std::fs::remove_file(&flag).expect("remove");
+    until_spares_are_used(&site, false);
+    let on_regular = connect_to(&site, REGULAR);
+    until("the spare's connections have ended", || answers(&on_spare) == [None; FLOWS]);
+    assert_eq!(answers(&on_regular), [Some(REGULAR); FLOWS]);
+}
+
+#[test]
+fn role_that_may_be_empty_raises_no_problem_and_no_alert() {
+    let mut site = Site::builder(1).build();
+    let service = |name, port, lines: &str| {
+        let check = "health = { kind = \"tcp\", target = \"backend\", interval = \"100ms\" }";
+        site.service(name, port, &format!("all_down = \"refuse\"\n{check}\n{lines}"))
+    };
+    // The second service is the negative control.
+    let services = service("sync", 81, "may_be_empty = true") + &service("plain", 82, "");
+    site.start(&services);
+    let problems = || site.ask(1, "/v1/problems").to_string();
+    until("the plain service is a problem", || problems().contains("service plain has no usable backend"));
+    site.until_health(1, 0, ["unhealthy"; 2]);
+    assert!(!problems().contains("sync"), "{}", problems());
+    let is_refusing = |name| site.metric(1, "phalanx_service_refusing", name) > 0.0;
+    assert!(is_refusing("plain") && !is_refusing("sync"));
+}
+
+#[test]
 fn applied_spare_takes_over_from_a_drained_backend() {
     let mut site = site(1, false);
     site.start("");

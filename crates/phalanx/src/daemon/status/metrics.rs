@@ -242,11 +242,8 @@ impl Source {
             }
             let open = status.health.fails_open(service.key());
             push(&metrics::SERVICE_FAIL_OPEN, &[&service.name], u64::from(open));
-            push(
-                &metrics::SERVICE_REFUSING,
-                &[&service.name],
-                u64::from(status.health.refuses(service.key())),
-            );
+            let refuses = status.health.refuses(service.key()) && !phalanx_verdicts::expects_vacancy(service);
+            push(&metrics::SERVICE_REFUSING, &[&service.name], u64::from(refuses));
         }
         let names: BTreeMap<_, _> =
             status.services.iter().map(|service| (service.key(), &service.name)).collect();

@@ -9,7 +9,7 @@
 mod endpoints;
 mod requests;
 
-use std::net::{SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -115,9 +115,10 @@ impl Testbed {
         let (nginx, database) = match servers {
             Servers::Http => (Some(nginx(&world.backends[0], directory.path())?), None),
             Servers::Streams => {
-                endpoints::serve(backend.listen((world.backends[0].v4, SERVICE_PORT).into(), 16)?)?;
-                // HAProxy may listen on the same host and port.
-                let own = ["-h", &world.backends[0].v4.to_string()];
+                // On a shared machine, HAProxy may listen on the same port. With DSR, the servers must listen on the VIP too.
+                let address = if is_shared { world.backends[0].v4 } else { Ipv4Addr::UNSPECIFIED.into() };
+                endpoints::serve(backend.listen((address, SERVICE_PORT).into(), 16)?)?;
+                let own = ["-h", &address.to_string()];
                 let database =
                     Server::with_rules(backend, directory.path(), "host all all all trust\n", &own);
                 create_pgbench_tables(backend, world.backends[0].v4);

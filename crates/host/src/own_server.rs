@@ -10,6 +10,7 @@
 //!
 //! A standby also routes the packets of its containers and of other networks to the VIP, as a host without the VIP would.
 //! It exempts them and its own from destination NAT, which would lead them to a port that one of its containers publishes.
+//! The same holds for the frames of guests that only cross its bridge.
 
 mod open_sockets;
 
@@ -21,7 +22,9 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use phalanx_config::Config;
 use phalanx_forwarder_rawsock::STATIC_POD_HANDOFF_PORT;
-use phalanx_netlink::{Address, Exemptions, Family, NatExemptions, Netlink, Route, RouteKind};
+use phalanx_netlink::{
+    Address, Exemption, Exemptions, Family, Link, Mac, NatExemptions, Netlink, Route, RouteKind,
+};
 use phalanx_status::{Code, Problems, Reporter, Severity, condition, lock};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -342,7 +345,8 @@ impl State {
                     .delete_route(&Route { protocol: KERNEL_ROUTE, ..Route::new(vip, 128, Vec::new()) });
             }
             self.netlink.route_local_address(vip, &local_on)?;
-            exemptions.insert(vip, local_on);
+            let bridges = bridges_among(&mut self.netlink, &local_on);
+            exemptions.insert(vip, Exemption { translated_on: local_on, bridges });
         }
         // Most hosts with NAT publish no port on the VIP, so an old kernel is no problem of the cluster.
         let result = self.nat_exemptions.set(&exemptions);
@@ -413,4 +417,14 @@ fn remove_addresses(netlink: &mut Netlink, tag: u32, keep: &BTreeSet<IpAddr>) ->
 
 fn remove_rules(netlink: &mut Netlink, tag: u32) -> bool {
     netlink.delete_output_table(Family::V4, tag) | netlink.delete_output_table(Family::V6, tag)
+}
+
+/// Returns the bridges among these interfaces, each with the destination MAC addresses of the frames for this host.
+fn bridges_among(netlink: &mut Netlink, names: &BTreeSet<String>) -> BTreeMap<u32, Vec<Mac>> {
+    let links: Vec<Link> = names.iter().filter_map(|name| netlink.link(name).ok()).collect();
+    // What the member delivers to its own server returns on the bridge with the address of a delivery interface.
+    let delivery = links.iter().filter(|link| DELIVERY_INTERFACES.contains(&link.name.as_str()));
+    let delivery_macs: Vec<Mac> = delivery.filter_map(|link| link.mac).collect();
+    let bridges = links.iter().filter(|link| link.is_bridge());
+    bridges.map(|bridge| (bridge.index, bridge.mac.iter().chain(&delivery_macs).copied().collect())).collect()
 }

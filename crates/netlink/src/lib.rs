@@ -56,7 +56,7 @@ pub use kernel_version::{is_kernel_at_least, kernel_release};
 pub use link::{Link, Mac, Veth, XdpProgram};
 pub use link_counters::received_packets;
 pub use link_settings::SourceValidation;
-pub use nat_exemptions::{Exemptions, NatExemptions};
+pub use nat_exemptions::{Exemption, Exemptions, NatExemptions};
 pub use neighbour::{Neighbour, Reachability};
 pub use nic_offloads::{
     LroError, has_checksum_offload, has_lro, merge_received, prepare_xdp_peer, switch_lro_off_below,

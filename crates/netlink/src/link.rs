@@ -86,6 +86,13 @@ pub struct Veth<'a> {
     pub peer_mac: Option<Mac>,
 }
 
+impl Link {
+    /// Returns true if this is a Linux bridge.
+    pub fn is_bridge(&self) -> bool {
+        self.kind.as_deref() == Some("bridge")
+    }
+}
+
 impl Netlink {
     /// All interfaces.
     pub fn links(&mut self) -> Result<Vec<Link>> {

@@ -6,13 +6,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crate::Result;
 use crate::nftables::{
-    Chain, Expression, OwnedTable, compare, has_destination, has_nat_chain, meta, translate_to,
+    Chain, DESTINATION_MAC, Expression, OwnedTable, arrives_on, compare, compare_mac, has_destination,
+    has_nat_chain, meta, translate_to,
 };
+use crate::{Mac, Result};
 
-/// The exempt addresses, each with the interfaces on which its packets are translated all the same.
-pub type Exemptions = BTreeMap<IpAddr, BTreeSet<String>>;
+/// The exempt addresses.
+pub type Exemptions = BTreeMap<IpAddr, Exemption>;
+
+/// The limits of one address's exemption.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Exemption {
+    /// The interfaces on which the address's packets are translated all the same.
+    pub translated_on: BTreeSet<String>,
+    /// The bridges among those, by index, each with the destination MAC addresses of the frames for this host. Other frames
+    /// only cross the bridge, and are exempt. With `br_netfilter`, NAT sees them too.
+    pub bridges: BTreeMap<u32, Vec<Mac>>,
+}
 
 /// Before `dstnat` (-100), and after connection tracking (-200).
 const PRIORITY: i32 = -150;
@@ -55,13 +66,28 @@ fn chains(exemptions: &Exemptions) -> Vec<Chain> {
     if exemptions.is_empty() {
         return Vec::new();
     }
-    let chain = |name, hook| {
-        let rules = exemptions.iter().map(|(address, interfaces)| {
-            rule(*address, interfaces.iter().filter(|_| hook == libc::NF_INET_PRE_ROUTING))
-        });
-        Chain { name, kind: "nat", hook, priority: PRIORITY, rules: rules.collect() }
-    };
-    vec![chain("prerouting", libc::NF_INET_PRE_ROUTING), chain("output", libc::NF_INET_LOCAL_OUT)]
+    let mut prerouting = Vec::new();
+    let mut output = Vec::new();
+    for (address, exemption) in exemptions {
+        prerouting.push(rule(*address, exemption.translated_on.iter()));
+        prerouting
+            .extend(exemption.bridges.iter().map(|(index, macs)| crossing_rule(*address, *index, macs)));
+        output.push(rule(*address, std::iter::empty()));
+    }
+    let chain = |name, hook, rules| Chain { name, kind: "nat", hook, priority: PRIORITY, rules };
+    vec![
+        chain("prerouting", libc::NF_INET_PRE_ROUTING, prerouting),
+        chain("output", libc::NF_INET_LOCAL_OUT, output),
+    ]
+}
+
+/// Returns the expressions of `ip daddr ADDRESS iif BRIDGE ether daddr != MAC… dnat to ADDRESS`.
+fn crossing_rule(address: IpAddr, bridge: u32, own_macs: &[Mac]) -> Vec<Expression> {
+    let mut expressions = has_destination(address);
+    expressions.extend(arrives_on(bridge));
+    expressions.extend(own_macs.iter().flat_map(|mac| compare_mac(DESTINATION_MAC, libc::NFT_CMP_NEQ, *mac)));
+    expressions.extend(translate_to(address));
+    expressions
 }
 
 /// Returns the expressions of `ip daddr ADDRESS iifname != INTERFACE… dnat to ADDRESS`.

@@ -7,7 +7,7 @@ use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST,
 use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
 
 use crate::socket::{HEADER_BYTES, RECEIVE_BYTES};
-use crate::{Error, Result};
+use crate::{Error, Mac, Result};
 
 /// `NFT_TABLE_F_OWNER`, since Linux 5.12: the table ends with its socket, and `nft flush ruleset` skips it.
 const OWNED: i32 = 2;
@@ -110,6 +110,30 @@ pub(crate) fn has_destination(address: IpAddr) -> Vec<Expression> {
         payload(libc::NFT_PAYLOAD_NETWORK_HEADER, if address.is_ipv4() { 16 } else { 24 }, octets.len()),
         compare(libc::NFT_CMP_EQ, &octets),
     ]
+}
+
+/// The offsets of the addresses in an Ethernet header.
+pub(crate) const DESTINATION_MAC: i32 = 0;
+pub(crate) const SOURCE_MAC: i32 = 6;
+
+/// Compares the MAC address at this offset with `mac`. A packet without an Ethernet header never matches.
+pub(crate) fn compare_mac(offset: i32, operator: i32, mac: Mac) -> Vec<Expression> {
+    vec![
+        meta(libc::NFT_META_IIFTYPE),
+        compare(libc::NFT_CMP_EQ, &libc::ARPHRD_ETHER.to_ne_bytes()),
+        payload(libc::NFT_PAYLOAD_LL_HEADER, offset, mac.0.len()),
+        compare(operator, &mac.0),
+    ]
+}
+
+/// `iif INDEX`.
+pub(crate) fn arrives_on(index: u32) -> [Expression; 2] {
+    [meta(libc::NFT_META_IIF), compare(libc::NFT_CMP_EQ, &index.to_ne_bytes())]
+}
+
+/// `notrack`.
+pub(crate) fn no_tracking() -> Expression {
+    expression("notrack", &[])
 }
 
 /// `dnat to ADDRESS`.

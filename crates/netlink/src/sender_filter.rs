@@ -3,15 +3,14 @@
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use crate::nftables::{Chain, Expression, OwnedTable, compare, has_destination, meta, payload, verdict};
+use crate::nftables::{
+    Chain, DESTINATION_MAC, Expression, OwnedTable, SOURCE_MAC, arrives_on, compare, compare_mac,
+    has_destination, meta, no_tracking, payload, verdict,
+};
 use crate::{Mac, Result};
 
-/// Before the host's own chains, which may reject a packet with a RST.
+/// Before connection tracking (-200) and the host's own chains, which may reject a packet with a RST.
 const PRIORITY: i32 = -310;
-
-/// The offsets of the addresses in an Ethernet header.
-const DESTINATION: i32 = 0;
-const SOURCE: i32 = 6;
 
 /// Ports of one address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,7 +28,9 @@ pub struct Ports {
 pub struct SenderRules {
     /// The filter applies to the frames that arrive on the interface with this index, for this MAC address.
     pub interfaces: Vec<(u32, Mac)>,
-    /// It drops those to these ports.
+    /// Those of the interfaces that are bridges. The filter also hides their frames from connection tracking and NAT.
+    pub bridges: Vec<(u32, Mac)>,
+    /// It drops the frames to these ports.
     pub ports: Vec<Ports>,
     /// The frames of these senders pass.
     pub senders: Vec<Mac>,
@@ -54,38 +55,47 @@ impl SenderFilter {
             return Ok(());
         }
         self.rules = rules;
-        self.table.replace(self.rules.as_ref().map(chain).as_slice())
+        self.table.replace(&self.rules.as_ref().map(chains).unwrap_or_default())
     }
 }
 
-fn chain(wanted: &SenderRules) -> Chain {
-    let accept = |sender: &Mac| [has_mac(SOURCE, *sender), vec![verdict(libc::NF_ACCEPT)]].concat();
+fn chains(wanted: &SenderRules) -> Vec<Chain> {
+    let chain = |name, hook, rules| Chain { name, kind: "filter", hook, priority: PRIORITY, rules };
+    // With `br_netfilter`, `prerouting` runs before a bridge's tc hook and packet sockets. A drop there would take their
+    // packets too, and destination NAT there would lead the packets past them to a container.
+    let dropping = rules(wanted, &wanted.interfaces, &verdict(libc::NF_DROP));
+    let mut chains = vec![chain("input", libc::NF_INET_LOCAL_IN, dropping)];
+    if !wanted.bridges.is_empty() {
+        chains.push(chain(
+            "prerouting",
+            libc::NF_INET_PRE_ROUTING,
+            rules(wanted, &wanted.bridges, &no_tracking()),
+        ));
+    }
+    chains
+}
+
+/// Returns the rules that apply `action` to the frames of other senders on these interfaces.
+fn rules(wanted: &SenderRules, interfaces: &[(u32, Mac)], action: &Expression) -> Vec<Vec<Expression>> {
+    let accept = |sender: &Mac| {
+        [compare_mac(SOURCE_MAC, libc::NFT_CMP_EQ, *sender), vec![verdict(libc::NF_ACCEPT)]].concat()
+    };
     let mut rules: Vec<_> = wanted.senders.iter().map(accept).collect();
-    for (index, mac) in &wanted.interfaces {
+    for (index, mac) in interfaces {
         for Ports { address, protocol, range } in &wanted.ports {
             let mut rule = has_destination(*address);
-            rule.extend([meta(libc::NFT_META_IIF), compare(libc::NFT_CMP_EQ, &index.to_ne_bytes())]);
-            rule.extend(has_mac(DESTINATION, *mac));
+            rule.extend(arrives_on(*index));
+            rule.extend(compare_mac(DESTINATION_MAC, libc::NFT_CMP_EQ, *mac));
             rule.extend([
                 meta(libc::NFT_META_L4PROTO),
                 compare(libc::NFT_CMP_EQ, &[*protocol]),
                 payload(libc::NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2),
                 compare(libc::NFT_CMP_GTE, &range.start().to_be_bytes()),
                 compare(libc::NFT_CMP_LTE, &range.end().to_be_bytes()),
-                verdict(libc::NF_DROP),
+                action.clone(),
             ]);
             rules.push(rule);
         }
     }
-    // With `br_netfilter`, `prerouting` runs before a bridge's tc hook and packet sockets, and would drop their packets too.
-    Chain { name: "input", kind: "filter", hook: libc::NF_INET_LOCAL_IN, priority: PRIORITY, rules }
-}
-
-fn has_mac(offset: i32, mac: Mac) -> Vec<Expression> {
-    vec![
-        meta(libc::NFT_META_IIFTYPE),
-        compare(libc::NFT_CMP_EQ, &libc::ARPHRD_ETHER.to_ne_bytes()),
-        payload(libc::NFT_PAYLOAD_LL_HEADER, offset, mac.0.len()),
-        compare(libc::NFT_CMP_EQ, &mac.0),
-    ]
+    rules
 }

@@ -4,9 +4,12 @@
 //! reset the connections of the other servers. No tc program can bypass netfilter, so a table there drops the frames that the
 //! forwarder would have taken: those to a service's ports that no member has sent. The table is at the hook `input`, so it
 //! misses the packets that destination NAT has translated.
+//!
+//! On a bridge with `br_netfilter`, destination NAT would even come before the forwarder, and lead every client to a port that
+//! a container publishes on this host. On a bridge, the table therefore also exempts the same frames from connection tracking.
 
 use phalanx_config::Config;
-use phalanx_netlink::{Mac, Netlink, Ports, SenderFilter, SenderRules};
+use phalanx_netlink::{Link, Mac, Netlink, Ports, SenderFilter, SenderRules};
 
 /// The most drop rules. The kernel tries each one for every packet that the host receives from a sender that is no member.
 const MAX_RULES: usize = 128;
@@ -32,9 +35,12 @@ impl BypassGuard {
     pub(crate) fn update(&mut self, netlink: &mut Netlink, ports: &[Ports], members: &[[u8; 6]]) {
         let is_needed = !ports.is_empty() && !members.is_empty();
         let rules = is_needed.then(|| {
-            let links = self.interfaces.iter().filter_map(|name| netlink.link(name).ok());
+            let links: Vec<Link> =
+                self.interfaces.iter().filter_map(|name| netlink.link(name).ok()).collect();
+            let with_mac = |link: &Link| Some((link.index, link.mac?));
             SenderRules {
-                interfaces: links.filter_map(|link| Some((link.index, link.mac?))).collect(),
+                interfaces: links.iter().filter_map(with_mac).collect(),
+                bridges: links.iter().filter(|link| link.is_bridge()).filter_map(with_mac).collect(),
                 ports: ports.iter().take(MAX_RULES / self.interfaces.len().max(1)).cloned().collect(),
                 senders: members.iter().copied().map(Mac).collect(),
             }

@@ -2,12 +2,14 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
+use std::process::Command;
 use std::time::Duration;
 
-use phalanx_integration::builder::{host, veth};
-use phalanx_integration::network::{FAMILIES, set_bridge_netfilter};
+use phalanx_integration::builder::{MTU, add_address, cable, host, plug, veth};
+use phalanx_integration::network::{FAMILIES, Family, set_bridge_netfilter};
 use phalanx_integration::server::Server;
-use phalanx_integration::{ip, nft, until};
+use phalanx_integration::{ip, nft, output, program, text, until};
+use phalanx_lab::netns::Netns;
 
 use super::{EACH, Machines, assert_alive, findings, on_members, open_to, services, vip};
 use crate::nat::echo::{Connection, start_server};
@@ -51,6 +53,83 @@ fn floating_ip_serves_clients_with_bridge_netfilter() {
     for _ in 0..2 * EACH {
         Connection::connect(&site.network.client, FLOATING.into()).0.assert_echoes(100, "a client");
     }
+}
+
+/// The address of the server in the container on machine `id`.
+fn in_container(id: u32) -> SocketAddr {
+    ([172, 17, id as u8, 2], 8080).into()
+}
+
+/// Turns `br_netfilter` on, and starts a container on each machine that publishes the floating IP's port as Docker does.
+fn publish_containers(site: &Machines) -> Vec<(Netns, Server)> {
+    let publish = |id| {
+        let (machine, container, server) = (site.host(id), host("container", false), in_container(id));
+        let gateway = [172, 17, id as u8, 1].into();
+        cable((machine, "docker0"), (&container, "eth0"), MTU);
+        add_address((machine, "docker0"), gateway);
+        add_address((&container, "eth0"), server.ip());
+        ip(&container, &format!("route add default via {gateway}"));
+        let rule = format!(
+            "type nat hook prerouting priority -100; fib daddr type local tcp dport 80 dnat to {server};"
+        );
+        nft(machine, &format!("table ip docker {{ chain prerouting {{ {rule} }}; }}"));
+        set_bridge_netfilter(machine, true);
+        let server = start_server(&container, server);
+        (container, server)
+    };
+    site.daemons.ids().map(publish).collect()
+}
+
+#[test]
+fn connections_to_published_ports_are_balanced_and_survive_a_drain() {
+    let mut site = bridged(2);
+    let _containers = publish_containers(&site);
+    site.start(&on_members("l2", FLOATING.0[3], ""));
+    let connections =
+        [1, 2].map(|id| Connection::open_to(&site.network.client, FLOATING.into(), in_container(id)));
+    for member in ["1", "2"] {
+        site.daemons.run_ok(1, &["drain", "--member", member]);
+        let other = in_container(if member == "1" { 2 } else { 1 });
+        until("only the other container gets connections", || {
+            (0..EACH).all(|_| Connection::open(&site.network.client, FLOATING.into()).backend == other)
+        });
+        assert_alive(&connections, 100, "a machine is drained");
+        site.daemons.run_ok(1, &["undrain", "--member", member]);
+    }
+}
+
+#[test]
+fn guests_reach_only_the_active_machines_published_port() {
+    let mut site = bridged(2);
+    let _containers = publish_containers(&site);
+    let guest_on = |id| {
+        let guest = host("guest", false);
+        plug((site.host(id), "eth0"), "guest", (&guest, "eth0"), 1600);
+        add_address((&guest, "eth0"), Family::V4.address(1, 30 + id as u8));
+        guest
+    };
+    let guests = [1, 2].map(guest_on);
+    let health = "health = { kind = \"tcp\", target = \"backend\" }";
+    let _checked = [1, 2].map(|id| start_server(site.host(id), ([0, 0, 0, 0], FLOATING.1).into()));
+    site.start(&on_members("l2", FLOATING.0[3], &format!("active = \"one\"\n{health}")));
+    until("all clients reach the same container", || {
+        let active = Connection::connect(&site.network.client, FLOATING.into()).0.backend;
+        let reaches_active = |guest| Connection::connect(guest, FLOATING.into()).0.backend == active;
+        [1, 2].map(in_container).contains(&active) && guests.iter().all(reaches_active)
+    });
+}
+
+#[test]
+fn check_warns_of_a_bridges_port() {
+    let mut site = bridged(1);
+    site.start("");
+    let path = site.daemons.config_path(1);
+    let warnings =
+        || text(&output(site.host(1), Command::new(program()).args(["check", "--config"]).arg(&path)).stdout);
+    assert!(!warnings().contains("is a port"), "{}", warnings());
+    let file = std::fs::read_to_string(&path).unwrap();
+    std::fs::write(&path, file.replace("[forwarder]\n", "[forwarder]\ninterfaces = [\"uplink\"]\n")).unwrap();
+    assert!(warnings().contains("uplink is a port of eth0: name eth0 instead"), "{}", warnings());
 }
 
 #[test]

@@ -80,6 +80,10 @@ pub trait Network {
     fn uplinks(&self) -> Vec<String> {
         Vec::new()
     }
+    /// Returns the name of the bridge or bond of which `interface` is a port.
+    fn master_of(&self, _interface: &str) -> Option<String> {
+        None
+    }
 }
 
 /// The result of a route lookup.
@@ -250,6 +254,13 @@ impl Network for Kernel {
     fn interface_with(&self, address: IpAddr) -> Option<String> {
         let holders = self.addresses.iter().filter(|(own, ..)| *own == address);
         holders.filter_map(|(.., index)| self.links.get(index)).min_by_key(|name| *name == "lo").cloned()
+    }
+
+    fn master_of(&self, interface: &str) -> Option<String> {
+        let mut netlink = self.netlink.borrow_mut();
+        let index = netlink.link(interface).ok()?.master?;
+        let master = netlink.link_by_index(index).ok()?;
+        matches!(master.kind.as_deref(), Some("bridge" | "bond")).then_some(master.name)
     }
 
     fn uplinks(&self) -> Vec<String> {

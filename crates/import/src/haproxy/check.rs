@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use phalanx_config::{CheckProtocol, DatabaseRole, HealthDefinition, OnFailure};
+use phalanx_config::{CheckProtocol, DatabaseRole, HealthDefinition, OnFailure, StatusList, StatusRange};
 
 use super::probe::Probe;
 use super::proxy::Proxy;
@@ -141,6 +141,21 @@ fn note_tls(
     Ok(())
 }
 
+/// Returns true if status 200 passes.
+fn accepts_ok(statuses: &StatusList) -> bool {
+    let ranges = match statuses {
+        StatusList::One(range) => std::slice::from_ref(range),
+        StatusList::Several(ranges) => ranges,
+    };
+    ranges.iter().any(|range| match range {
+        StatusRange::Status(status) => *status == 200,
+        // Each status has three digits, so the texts compare as the numbers do.
+        StatusRange::Range(text) => {
+            text.split_once('-').is_some_and(|(first, last)| (first..=last).contains(&"200"))
+        }
+    })
+}
+
 /// Returns the role that a check selects, if it is a well-known one of Patroni or Redis.
 pub(super) fn role(check: &HealthDefinition) -> Option<DatabaseRole> {
     let Some(path) = &check.path else {
@@ -150,6 +165,10 @@ pub(super) fn role(check: &HealthDefinition) -> Option<DatabaseRole> {
             _ => None,
         };
     };
+    // A check that expects Patroni's 503 selects the servers that lack the role.
+    if check.expect_status.as_ref().is_some_and(|statuses| !accepts_ok(statuses)) {
+        return None;
+    }
     match path.split('?').next()? {
         "/primary" | "/master" | "/leader" | "/read-write" => Some(DatabaseRole::Primary),
         "/" if check.port == Some(PATRONI_PORT) => Some(DatabaseRole::Primary),

@@ -685,6 +685,15 @@ fn shutdown_of_backup_sessions_becomes_on_move() {
 }
 
 #[test]
+fn check_that_expects_a_refusal_has_no_role() {
+    let expecting =
+        |status| converted(&listen(&format!("option httpchk /primary\n http-check expect {status}")));
+    expecting("status 200-299").has("primary_only = true");
+    expecting("status 503").lacks("primary_only");
+    expecting("! status 200").lacks("primary_only");
+}
+
+#[test]
 fn synchronous_and_asynchronous_replicas_may_be_absent() {
     for path in ["/sync", "/async?lag=1MB"] {
         converted(&listen(&format!("option httpchk {path}"))).has("may_be_empty = true");

@@ -450,6 +450,18 @@ fn leave_that_would_break_connections_needs_force() {
         let vip_risk = Some("no other member can advertise the VIP".to_owned());
         assert_eq!(actions.check_leave(&order, false, vip_risk).is_ok(), expected);
     }
+    let vip = Some(IpAddr::from([192, 0, 2, 1]));
+    for (members, reset, force, assigned_vip, is_allowed) in [
+        ("..", true, false, vip, false),
+        ("..", true, true, vip, true),
+        ("..", true, false, None, true),
+        ("..", false, false, vip, true),
+        (".", true, false, vip, true),
+    ] {
+        let order = LeaveOrder { reset, force, ..LeaveOrder::default() };
+        let result = Cluster::new("...", members).actions().check_retirement(&order, assigned_vip);
+        assert_eq!(result.is_ok(), is_allowed, "{members} {order:?} {assigned_vip:?}");
+    }
     for (members, is_node, expected) in [(".", true, true), (".", false, false), ("..", true, false)] {
         assert_eq!(leave::exits_at_once(&Cluster::new("...", members).view, is_node), expected);
     }

@@ -1,5 +1,7 @@
 //! Decides whether a member may leave, and whether it has anything to hand over.
 
+use std::net::IpAddr;
+
 use phalanx_admin::{Done, LeaveOrder, Refusal};
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
@@ -46,6 +48,21 @@ impl Actions<'_> {
         let done =
             format!("{name} is leaving: it will exit once its connections have moved to other members");
         Ok(Done { done, ..Done::default() })
+    }
+
+    /// Refuses to retire this member before its peers if its host has `assigned_vip` on an interface, as keepalived's master
+    /// does. A peer would take the VIP, and the router would keep sending to that peer's host after it has left too.
+    pub fn check_retirement(&self, order: &LeaveOrder, assigned_vip: Option<IpAddr>) -> Result<(), Refusal> {
+        let Some(vip) = assigned_vip else { return Ok(()) };
+        if !order.reset || order.force || !has_successor(self.view, self.local) {
+            return Ok(());
+        }
+        let reason = format!(
+            "the host of {} has {vip} on an interface, so its member must be the last to leave, or the router keeps sending \
+             to another host; nothing was changed; run this command on the other members first",
+            self.name_of(self.local)
+        );
+        Err(Refusal::forcible(reason, OR_FORCE_HINT))
     }
 }
 

@@ -13,7 +13,7 @@ use phalanx_integration::{SOON, until};
 
 use self::clients::Clients;
 use self::machines::Machines;
-use self::manual::{Block, blocks};
+use self::manual::{Block, Place, blocks};
 
 const VIP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 1, 100)), 5000);
 const TRIAL_VIP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 1, 101)), 5000);
@@ -123,6 +123,8 @@ fn move_and_return(mut machines: Machines, run: impl Fn(&mut Machines, &Block)) 
     let clients = Clients::start(&machines);
     machines.start_haproxy();
     let [_, leave] = blocks("## Go back");
+    let too_early = Block { lines: vec!["phalanx leave --reset --dry-run".to_owned()], place: Place::Master };
+    until("the master's member refuses to leave first", || !machines.succeeds(&too_early));
     machines.run(&leave);
     clients.finish_unharmed(&machines.servers, "going back");
 

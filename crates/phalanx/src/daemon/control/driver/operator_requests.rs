@@ -186,6 +186,10 @@ impl ControlDriver {
         let is_leaving = self.leave.sequence.is_requested() || self.core.has_begun_final_reset();
         let done =
             self.actions().check_leave(order, is_leaving, self.shared.advertiser.current().loss_risk())?;
+        if !is_leaving {
+            let assigned = self.shared.problems.subjects(phalanx_status::Code::VipOnInterface);
+            self.actions().check_retirement(order, assigned.iter().find_map(|subject| subject.vip))?;
+        }
         let begins = !is_leaving && !order.dry_run;
         if begins {
             self.leave.retires_cluster = order.reset;

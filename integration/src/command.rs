@@ -19,9 +19,12 @@ pub fn stdout_of(netns: &Netns, command: &mut Command) -> String {
 }
 
 /// Runs `ip` in a namespace, asserts that it succeeds, and returns its output.
+///
+/// An IPv6 address is added with `nodad`. Otherwise nothing could bind to it until a kernel worker has run, even on `lo`.
 #[track_caller]
 pub fn ip(netns: &Netns, arguments: &str) -> String {
-    stdout_of(netns, Command::new("ip").args(arguments.split(' ')))
+    let adds_ipv6_address = arguments.contains("address add ") && arguments.contains(':');
+    stdout_of(netns, Command::new("ip").args(arguments.split(' ')).args(adds_ipv6_address.then_some("nodad")))
 }
 
 /// Returns the number of packets that an interface has received. A merged one counts once.

@@ -44,8 +44,7 @@ fn mac(host: &Host) -> Mac {
 }
 
 fn add_address(host: &Host, address: &str) {
-    let flags = if address.contains(':') { " nodad" } else { "" };
-    ip(&host.netns, &format!("address add {address} dev {INTERFACE}{flags}"));
+    ip(&host.netns, &format!("address add {address} dev {INTERFACE}"));
 }
 
 /// Returns each source address with the member that answers for it, according to member `id`.

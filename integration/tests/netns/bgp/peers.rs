@@ -47,12 +47,12 @@ fn ipv6_vip_needs_an_ipv6_peer_which_may_be_a_link_local_gateway() {
     let (mut site, vip6) = (site(1), "2001:db8::1".parse().expect("an address"));
     for command in [
         "address flush dev eth0 scope link",
-        "address add fe80::11/64 dev eth0 nodad",
+        "address add fe80::11/64 dev eth0",
         "route replace default via fe80::1 dev eth0",
     ] {
         ip(&site.host(1).netns, &format!("-6 {command}"));
     }
-    ip(&site.world.router, "address add fe80::1/64 dev lan nodad");
+    ip(&site.world.router, "address add fe80::1/64 dev lan");
     let bird_lines = "interface \"lan\"; source address fe80::1;".to_owned();
     let link_local =
         Neighbour { bird_lines, bfd: true, ..Neighbour::new("fe80::11".parse().expect("an address")) };

@@ -118,7 +118,7 @@ fn member_starts_alone_although_a_kernel_answers_for_the_vip() {
                 Command::new(program()).args(["detach", "--config"]).arg(file),
             );
             let vip = lab.world().service();
-            ip(&lab.world().members[0].netns, &format!("address add {vip} dev {CLIENT_INTERFACE} nodad"));
+            ip(&lab.world().members[0].netns, &format!("address add {vip} dev {CLIENT_INTERFACE}"));
         });
     }
 }

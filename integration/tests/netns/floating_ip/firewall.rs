@@ -91,7 +91,7 @@ fn container_on(host: &Netns) -> Netns {
     veth((host, "veth0"), (&container, "eth0"), MTU);
     for (netns, device, number) in [(host, "veth0", 1), (&container, "eth0", 2)] {
         ip(netns, &format!("address add 172.17.0.{number}/16 dev {device}"));
-        ip(netns, &format!("address add fd17::{number}/64 dev {device} nodad"));
+        ip(netns, &format!("address add fd17::{number}/64 dev {device}"));
         ip(netns, &format!("link set {device} up"));
     }
     ip(&container, "route add default via 172.17.0.1");

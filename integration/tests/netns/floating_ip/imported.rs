@@ -218,7 +218,7 @@ fn no_server_is_reached_while_the_script_fails_everywhere(mut machines: Machines
 }
 
 fn vip_outside_the_subnet_works(mut machines: Machines) {
-    let prefix = if machines.family == Family::V4 { "24" } else { "64 nodad" };
+    let prefix = if machines.family == Family::V4 { "24" } else { "64" };
     ip(
         &machines.pair.network.router,
         &format!("address add {}/{prefix} dev eth0", machines.family.address(9, 1)),

@@ -284,10 +284,10 @@ fn vip_that_remains_on_an_interface_is_a_problem() {
     let mut pair = Pair::new();
     let _servers = pair.servers();
     pair.start(&services(ONE_ACTIVE));
-    for address in ["10.0.1.100/24", "fd00:1::64/64 nodad"] {
+    for address in ["10.0.1.100/24", "fd00:1::64/64"] {
         ip(pair.host(2), &format!("address add dev eth0 {address}"));
         until("the peer reports it", || pair.problems(1).contains(&"vip_on_interface".to_owned()));
-        ip(pair.host(2), &format!("address del dev eth0 {}", address.trim_end_matches(" nodad")));
+        ip(pair.host(2), &format!("address del dev eth0 {address}"));
         until("the problem ends", || !pair.problems(1).contains(&"vip_on_interface".to_owned()));
     }
 }

@@ -64,11 +64,11 @@ fn replies_are_not_masqueraded() {
     let site = on_a_lan();
     add_rule_to_members(&site, "nat hook postrouting", "oifname eth0 masquerade");
     for family in FAMILIES {
+        let holder = site.holder(family);
         for backend in web_backends(family) {
             Connection::open_to(&site.network.client, web(family), backend)
                 .assert_echoes(BULK, "masquerading");
         }
-        let holder = site.holder(family);
         assert_eq!(outside_address(&site, family), family.member(holder), "the rule is in force");
     }
 }

@@ -16,6 +16,7 @@ mod visibility;
 
 use std::net::{IpAddr, SocketAddr};
 use std::ops::{Deref, DerefMut};
+use std::time::{Duration, Instant};
 
 use phalanx_integration::network::{FAMILIES, Family, Network};
 use phalanx_integration::server::Server;
@@ -50,6 +51,9 @@ impl DerefMut for NatSite {
 
 /// The IDs of the members.
 const MEMBERS: [u32; 2] = [1, 2];
+
+/// The longest time for which a member still answers for an address that it has given up.
+const OVERLAP: Duration = Duration::from_secs(1);
 
 impl NatSite {
     /// Builds the site, without starting the members.
@@ -117,26 +121,32 @@ impl NatSite {
 
     /// Waits until the members agree on who holds the gateway, routes the VIP to the other one, and returns the holder.
     fn split_directions(&self, family: Family) -> u32 {
-        let mut holder = None;
-        until("the members agree on who answers for the gateway", || {
-            holder = self.elected(1, family);
-            holder.is_some() && holder == self.elected(2, family)
-        });
-        self.network.route_vip(family, other(holder.unwrap()));
-        holder.unwrap()
+        let holder = self.sole_holder(&[family.gateway()]);
+        self.network.route_vip(family, other(holder));
+        holder
     }
 
-    /// Waits until the members agree that one of them answers for both the gateway and the VIP, and returns it.
+    /// Waits until one member answers for both the gateway and the VIP, and returns it.
     fn holder(&self, family: Family) -> u32 {
-        let mut holder = None;
-        until("one member answers for the gateway and the VIP", || {
-            holder = self.elected(1, family);
-            let mut elected = MEMBERS
-                .iter()
-                .flat_map(|id| [family.gateway(), family.vip()].map(|address| self.answering(*id, address)));
-            holder.is_some() && elected.all(|member| member == holder)
+        self.sole_holder(&[family.gateway(), family.vip()])
+    }
+
+    /// Waits until the members have agreed on one holder of `addresses` for longer than [`OVERLAP`], and returns it.
+    ///
+    /// Members that start together may each take an address before they know the other's offer. Both then answer for it, and a
+    /// neighbour may learn either.
+    fn sole_holder(&self, addresses: &[IpAddr]) -> u32 {
+        let mut agreed: Option<(u32, Instant)> = None;
+        until(&format!("one member answers for {addresses:?}"), || {
+            let mut answers =
+                MEMBERS.iter().flat_map(|id| addresses.iter().map(|address| self.answering(*id, *address)));
+            let holder = answers.next().flatten().filter(|first| answers.all(|next| next == Some(*first)));
+            if holder != agreed.map(|(id, _)| id) {
+                agreed = holder.map(|id| (id, Instant::now()));
+            }
+            agreed.is_some_and(|(_, since)| since.elapsed() > OVERLAP)
         });
-        holder.unwrap()
+        agreed.unwrap().0
     }
 
     /// Waits until both members have passed a check of each of `count` backends.

@@ -8,6 +8,7 @@ mod wire;
 use std::collections::BTreeMap;
 use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpStream, UdpSocket};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread::{self, JoinHandle, sleep};
@@ -28,6 +29,9 @@ const INTERVAL: Duration = Duration::from_millis(50);
 
 /// A connection that makes no progress for this long is broken. TCP's retransmissions are far apart after a long fault.
 const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A client that waits for longer is not served. That allows for one retransmitted SYN.
+pub const LONGEST_WAIT: Duration = Duration::from_millis(2500);
 
 /// The client's port follows these bytes. The server then sends a message at each [`INTERVAL`], or one after [`REPLY_AFTER`].
 const LISTEN: u8 = 1;
@@ -371,6 +375,22 @@ impl Outcome {
             .iter()
             .map(|(kind, stall)| format!("{kind:?} stalled for {stall:.1?}, over {limit:?}"))
             .collect()
+    }
+
+    /// Returns the times at which some client was not served. They overlap.
+    pub fn failures(&self, gone: Option<u32>) -> Vec<Range<Instant>> {
+        let mut failures = Vec::new();
+        for seen in self.clients(gone) {
+            for &(began, length) in &seen.waits {
+                if seen.kind == Kind::Short && (seen.error.is_some() || length > LONGEST_WAIT) {
+                    // The next attempts show how long the failure lasts, whether this one is refused at once or hangs.
+                    failures.push(began..began + LONGEST_WAIT);
+                } else if length > LONGEST_WAIT {
+                    failures.push(began..began + length);
+                }
+            }
+        }
+        failures
     }
 
     /// Counts the short connections that failed.

@@ -26,10 +26,14 @@ pub fn exchange(mut stream: impl Read + Write, head: &str, body: &str) -> Result
     Ok((head.split(' ').nth(1).context("no status")?.parse()?, body.to_owned()))
 }
 
-/// Returns the codes of the problems that the member on a host lists, or none if it does not answer.
-pub fn problem_codes(netns: &Netns) -> Vec<String> {
+/// Returns the problems that the member on a host lists, or none if it does not answer.
+pub fn problems(netns: &Netns) -> Vec<serde_json::Value> {
     let (_, body) = get(netns, "/v1/problems", crate::SOON).unwrap_or_default();
     let list: serde_json::Value = serde_json::from_str(&body).unwrap_or_default();
-    let problems = list["problems"].as_array().into_iter().flatten();
-    problems.map(|problem| problem["code"].as_str().expect("a code").to_owned()).collect()
+    list["problems"].as_array().cloned().unwrap_or_default()
+}
+
+/// Returns the codes of the [`problems`].
+pub fn problem_codes(netns: &Netns) -> Vec<String> {
+    problems(netns).iter().map(|problem| problem["code"].as_str().expect("a code").to_owned()).collect()
 }

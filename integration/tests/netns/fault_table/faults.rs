@@ -89,6 +89,11 @@ impl Fault {
             )
     }
 
+    /// Returns true if the member runs, but reaches no other host.
+    pub(super) fn cuts_off(self, recipe: Recipe) -> bool {
+        matches!(self, Self::Cable | Self::SilentPort) && recipe != Recipe::TwoNics
+    }
+
     /// Returns true if the daemon that relays the connections of its host's programs stops (docs/reference/floating-ip.md).
     pub(super) fn may_break(self, recipe: Recipe, kind: Kind) -> bool {
         (self, recipe, kind) == (Self::RestartAll, Recipe::FloatingIp, Kind::OnMember)
@@ -144,9 +149,7 @@ impl Fault {
                 &["backend_unhealthy", "no_next_hop"]
             }
             (Self::LostRoute | Self::WrongGateway, Recipe::FloatingIp) => &["backend_unhealthy"],
-            (Self::HandOffsBlocked, Recipe::Bgp) => &["member_isolated"],
-            // If the member has the lowest ID, its peers cede their addresses to it until it has stepped aside.
-            (Self::HandOffsBlocked, Recipe::SharedHosts) => &["member_isolated", "split_brain"],
+            (Self::HandOffsBlocked, Recipe::Bgp | Recipe::SharedHosts) => &["member_isolated"],
             // Each member suspects the other, so both claim the addresses until one cedes them.
             (Self::HandOffsBlocked, _) => &["split_brain"],
             _ => &[],

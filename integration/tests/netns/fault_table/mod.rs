@@ -2,10 +2,11 @@
 //! on the member that has the VIP or on another. `PHALANX_FAULTS=Cable,Pause` selects faults.
 //!
 //! A cell passes if no connection breaks unless its server is gone, no client stalls beyond the cell's limit, and a problem
-//! names the cause and none names another. All problems must end after the row's last repair. A cell prints the longest stall
-//! of each kind of client, in seconds, from the fault and from the repair. Members distrust idle records for about a minute
-//! after a merge, so measure a fault that follows one on its own.
+//! names the cause and none names another. Its [`alarms`] must be right, and all problems must end after the row's last repair.
+//! A cell prints the longest stall of each kind of client, in seconds, from the fault and from the repair. Members distrust idle
+//! records for about a minute after a merge, so measure a fault that follows one on its own.
 
+mod alarms;
 mod faults;
 mod recipes;
 mod surroundings;
@@ -19,6 +20,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_integration::clients::{self, Traffic};
 
+use self::alarms::Watch;
 use self::faults::{FAULTS, Fault};
 use self::recipes::{Recipe, Site};
 
@@ -49,8 +51,9 @@ fn check(recipe: Recipe, target: Target) {
     // The first cell would take a problem of the start for a leftover.
     assert_eq!(await_end_of_problems(&site, |_| true), [].into());
     for fault in FAULTS.into_iter().filter(is_selected).filter(|fault| fault.applies(target)) {
-        let (stalls, found) = run_cell(&mut site, target, fault);
-        println!("| {recipe:?} | {target:?} | {fault:?} | {stalls} | {}", found.join("; "));
+        let cell = format!("| {recipe:?} | {target:?} | {fault:?} |");
+        let (stalls, found) = run_cell(&mut site, target, fault, &cell);
+        println!("{cell} {stalls} | {}", found.join("; "));
         failures.extend(found.into_iter().map(|failure| format!("{fault:?}: {failure}")));
     }
     let problems = await_end_of_problems(&site, |_| true);
@@ -61,7 +64,7 @@ fn check(recipe: Recipe, target: Target) {
 }
 
 /// Returns the stalls, and what has failed.
-fn run_cell(site: &mut Site, target: Target, fault: Fault) -> (String, Vec<String>) {
+fn run_cell(site: &mut Site, target: Target, fault: Fault, cell: &str) -> (String, Vec<String>) {
     let mut failures = Vec::new();
     let causes = fault.causes(site.recipe);
     // A problem from an earlier cell must not pass for this fault's.
@@ -80,6 +83,7 @@ fn run_cell(site: &mut Site, target: Target, fault: Fault) -> (String, Vec<Strin
     // What an earlier cell has left is not false, until it has ended once.
     let mut leftovers = site.problems();
     let stall_limit = fault.stall_limit(site.recipe);
+    let watch = Watch::start(site.network.members.clone());
     let mut injected = fault.inject(site, id);
     let mut repetitions = [LEAST_FAULT, 2 * LEAST_FAULT].into_iter().peekable();
     let began = Instant::now();
@@ -120,10 +124,12 @@ fn run_cell(site: &mut Site, target: Target, fault: Fault) -> (String, Vec<Strin
     let repaired = Instant::now();
     fault.repair(site, id, injected);
     site.until_settled();
+    let alarms = watch.finish();
     let outcome = traffic.finish();
     let gone = fault.takes_server(site.recipe).then_some(id);
     failures.extend(outcome.broken(gone, |kind| fault.may_break(site.recipe, kind)));
     failures.extend(outcome.stalled_beyond(gone, stall_limit));
+    failures.extend(alarms.judge(cell, outcome.failures(gone), fault.cuts_off(site.recipe).then_some(id)));
     (outcome.stalls(gone, repaired), failures)
 }
 

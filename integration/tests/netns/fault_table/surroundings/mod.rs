@@ -3,7 +3,7 @@
 //!
 //! A cell fails if a connection breaks, a client gets another's bytes, or a problem is false. Without a fault, the VIP must stay
 //! where it is. After the members' last probe, a cell uses its idle connections, and compares the members' count with the servers'.
-//! If only the members' hosts differ, a cell also fails if a client stalls.
+//! If only the members' hosts differ, a cell also fails if a client stalls. While its clients run, its alarms must be right.
 
 mod settings;
 
@@ -12,11 +12,12 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use phalanx_integration::clients::{Idle, PORT, Traffic};
+use phalanx_integration::clients::{Idle, LONGEST_WAIT, PORT, Traffic};
 use phalanx_integration::stdout_of;
 use phalanx_lab::netns::Netns;
 
 use self::settings::Surrounding;
+use super::alarms::Watch;
 use super::faults::Fault;
 use super::recipes::{Recipe, Site};
 use super::{LEAST_FAULT, LONGEST_RECOVERY, Target, WARM_UP};
@@ -26,9 +27,6 @@ const LEARNING: Duration = Duration::from_secs(3);
 
 /// The members probe the newest connections 65 s after a change of their holders.
 const LAST_PROBE: Duration = Duration::from_secs(67);
-
-/// Without a fault, a client may wait for one retransmitted SYN.
-const STALL_WITHOUT_FAULT: Duration = Duration::from_millis(2500);
 
 const IDLE: usize = 12;
 const PERIOD: Duration = Duration::from_millis(500);
@@ -57,8 +55,9 @@ fn check(recipe: Recipe, surroundings: &'static [Surrounding]) {
     let mut run = Run { site, surroundings };
     let mut failures = Vec::new();
     for (name, fault) in CELLS {
-        let found = run.run_cell(fault);
-        println!("| {recipe:?} | {surroundings:?} | {name} | {}", found.join("; "));
+        let cell = format!("| {recipe:?} | {surroundings:?} | {name} |");
+        let found = run.run_cell(fault, &cell);
+        println!("{cell} {}", found.join("; "));
         failures.extend(found.iter().map(|failure| format!("{name}: {failure}")));
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
@@ -66,7 +65,7 @@ fn check(recipe: Recipe, surroundings: &'static [Surrounding]) {
 
 impl Run {
     /// Returns what has failed.
-    fn run_cell(&mut self, fault: Option<(Fault, Target)>) -> Vec<String> {
+    fn run_cell(&mut self, fault: Option<(Fault, Target)>, cell: &str) -> Vec<String> {
         let holder = self.site.holder();
         let recipe = self.site.recipe;
         let next = holder % recipe.members() + 1;
@@ -83,6 +82,7 @@ impl Run {
         traffic.until_open();
         self.bar_new_connections(true);
 
+        let watch = Watch::start(self.site.network.members.clone());
         let mut failures = self.watch(WARM_UP, &[], Some(holder));
         if let Some((fault, _)) = fault {
             let injected = fault.inject(&mut self.site, id);
@@ -95,10 +95,12 @@ impl Run {
         self.site.daemons.until_settled();
         self.bar_new_connections(false);
         self.site.until_settled();
+        let alarms = watch.finish();
         let outcome = traffic.finish();
+        failures.extend(alarms.judge(cell, outcome.failures(gone), None));
         failures.extend(outcome.broken(gone, |_| false));
         if only_hosts_differ {
-            let limit = fault.map_or(STALL_WITHOUT_FAULT, |(fault, _)| fault.stall_limit(recipe));
+            let limit = fault.map_or(LONGEST_WAIT, |(fault, _)| fault.stall_limit(recipe));
             failures.extend(outcome.stalled_beyond(gone, limit));
         }
         if !is_soon(LONGEST_RECOVERY, || self.false_problems(&[]).is_empty()) {

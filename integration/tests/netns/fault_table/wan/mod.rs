@@ -3,16 +3,15 @@
 //! With `"local"`, a cell passes if no client's packet enters the WAN and no connection breaks. A problem must name a cut, and
 //! none may be false. At a site whose members all run, no client may wait for a retransmission timer or lose a datagram.
 //! With `"entry"`, no connection may break, and the other findings are the negative control. In both modes the cluster must
-//! recover, and its problems must end.
+//! recover, its alarms must be right, and its problems must end.
 
 mod faults;
 
-use std::collections::BTreeSet;
-use std::thread::{self, sleep};
+use std::ops::Range;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use phalanx_integration::clients::Traffic;
-use phalanx_integration::http::problem_codes;
 use phalanx_integration::wan::network::{self, CUT};
 use phalanx_integration::wan::{PERIOD, Recipe, Sites};
 use phalanx_integration::within;
@@ -20,10 +19,16 @@ use phalanx_lab::OwnerSite;
 use phalanx_lab::netns::Netns;
 
 use self::faults::{FAULTS, Fault};
+use super::alarms::{self, Watch};
 use super::{LONGEST_FAULT, LONGEST_RECOVERY, WARM_UP, is_selected};
 
 /// The length of a fault, in which the sites confirm each other's loss.
 const FAULT_SECONDS: u32 = 20;
+
+/// The part of [`Fault::ColdStartInCut`] in which its site serves nobody. docs/reference/failures.md has up to 10 s.
+const COLD_START: Range<Duration> = Duration::from_secs(3)..Duration::from_secs(14);
+
+const PROBLEMS_STAY: &str = "problems stay";
 
 #[test]
 fn two_local_sites_with_arp() {
@@ -65,10 +70,11 @@ fn twenty_cold_starts_in_a_cut_all_serve() {
 fn assert_depends_on_the_wan(findings: &[String]) {
     let blames_firewall =
         |finding: &str| finding.starts_with("Delay") && finding.contains("handoffs_blocked");
-    assert!(
-        !findings.iter().any(|finding| finding.contains(" broke: ") || blames_firewall(finding)),
-        "{findings:?}"
-    );
+    let is_wrong = |finding: &String| {
+        [" broke: ", alarms::FAILURE, PROBLEMS_STAY].iter().any(|words| finding.contains(words))
+            || blames_firewall(finding)
+    };
+    assert!(!findings.iter().any(is_wrong), "{findings:?}");
     assert!(findings.iter().any(|finding| finding.contains("entered the WAN")), "{findings:?}");
 }
 
@@ -85,7 +91,10 @@ fn run(recipe: Recipe) -> Vec<String> {
         while let codes = sites.daemons.problem_codes()
             && !codes.is_empty()
         {
-            assert!(repaired.elapsed() < LONGEST_RECOVERY, "problems stay: {codes:?}");
+            if repaired.elapsed() >= LONGEST_RECOVERY {
+                all.push(format!("{fault:?}: {PROBLEMS_STAY}: {codes:?}"));
+                break;
+            }
             sleep(2 * PERIOD);
         }
     }
@@ -107,10 +116,17 @@ fn run_cell(sites: &mut Sites, fault: Fault, cell: &str) -> Vec<String> {
     sleep(WARM_UP);
 
     let mut findings = Vec::new();
-    let mut reported = inject(sites, fault);
+    let watch = Watch::start(sites.network.members.iter().map(|member| member.netns.clone()));
+    let injected = inject(sites, fault);
     for site in recipe.sites().filter(|site| !sites.is_served(*site)) {
         findings.push(format!("site {} is not served", network::name(site)));
     }
+
+    let repaired = Instant::now();
+    fault.repair(sites);
+    sites.until_settled();
+    let alarms = watch.finish();
+    let mut reported = alarms.codes(&injected);
     findings
         .extend(fault.cause().filter(|cause| !reported.contains(*cause)).map(|cause| format!("no {cause}")));
     reported.retain(|code| !fault.explains(code));
@@ -118,11 +134,13 @@ fn run_cell(sites: &mut Sites, fault: Fault, cell: &str) -> Vec<String> {
         findings.push(format!("false problems: {reported:?}"));
     }
 
-    let repaired = Instant::now();
-    fault.repair(sites);
-    sites.until_settled();
+    let mut failures = Vec::new();
+    if fault == Fault::ColdStartInCut {
+        failures.push(injected.start + COLD_START.start..injected.start + COLD_START.end);
+    }
     for (site, before, traffic) in clients {
         let outcome = traffic.finish();
+        failures.extend(outcome.failures(None));
         let name = network::name(site);
         println!("{cell} {name}: {}", outcome.stalls(None, repaired));
         let mut found = outcome.broken(None, |_| false);
@@ -135,6 +153,7 @@ fn run_cell(sites: &mut Sites, fault: Fault, cell: &str) -> Vec<String> {
         }
         findings.extend(found.into_iter().map(|finding| format!("{name}: {finding}")));
     }
+    findings.extend(alarms.judge(cell, failures, None));
     let crossed = sites.network.wan.crossed() - crossed_before;
     if crossed > 0 {
         findings.push(format!("{crossed} packets of clients entered the WAN"));
@@ -142,29 +161,14 @@ fn run_cell(sites: &mut Sites, fault: Fault, cell: &str) -> Vec<String> {
     findings
 }
 
-/// Applies a fault for its length, and returns the codes of the problems in that time.
-fn inject(sites: &mut Sites, fault: Fault) -> BTreeSet<String> {
-    // A member's answer may wait for a silent peer, so the fault keeps its own pace.
-    let hosts: Vec<_> = sites.network.members.iter().map(|member| member.netns.clone()).collect();
-    let end = Instant::now() + Duration::from_secs(FAULT_SECONDS.into());
-    thread::scope(|scope| {
-        let watch = |host| {
-            scope.spawn(move || {
-                let mut codes = BTreeSet::new();
-                while Instant::now() < end {
-                    sleep(2 * PERIOD);
-                    codes.extend(problem_codes(host));
-                }
-                codes
-            })
-        };
-        let watchers: Vec<_> = hosts.iter().map(|host| watch(&**host)).collect();
-        for second in 0..FAULT_SECONDS {
-            fault.advance(sites, second);
-            sleep(Duration::from_secs(1));
-        }
-        watchers.into_iter().flat_map(|watcher| watcher.join().unwrap()).collect()
-    })
+/// Applies a fault for its length, and returns that time.
+fn inject(sites: &mut Sites, fault: Fault) -> Range<Instant> {
+    let began = Instant::now();
+    for second in 0..FAULT_SECONDS {
+        fault.advance(sites, second);
+        sleep(Duration::from_secs(1));
+    }
+    began..Instant::now()
 }
 
 /// What a host's kernel has counted. Unlike the length of a stall, it does not depend on the machine's load.

@@ -48,7 +48,7 @@ macro_rules! codes {
 pub struct CodeDefinition {
     /// The code as the API and the metrics have it.
     pub name: &'static str,
-    /// The usual severity. A problem that makes its member not ready is always critical.
+    /// The usual severity. A problem that makes its member not ready is critical, unless a peer has taken over.
     pub severity: ProblemSeverity,
     /// How long a condition must last to be a problem. Some also occur in passing: during a start, a failover or an edit.
     pub raise_after: Duration,
@@ -127,13 +127,16 @@ codes! {
     SourcesRunLow = "sources_run_low" Warning clear_after 30
         "A backend with source NAT has over half of the connections that its source prefix allows"
         "Add backends, or use a prefix of 16 addresses";
+    /// It is only a warning once another member has taken over.
     BackendsUnreachable = "backends_unreachable" Critical
         "A member cannot reach the backends, so it takes no traffic"
         "Check that member's links and routes to the backends";
+    /// It is only a warning for its first 8 s, and once another member has taken over.
     /// See [the clients' side](../reference/failures.md#a-member-cannot-reach-the-clients).
     ClientsUnreachable = "clients_unreachable" Critical
         "A member cannot deliver a service's replies to its clients"
         "Check that member's routes and links to the clients";
+    /// It is only a warning, unless the program keeps returning to the front and no other member takes over within 8 s.
     /// See [other tc programs](../reference/forwarders.md#other-tc-programs).
     ForwarderBypassed = "forwarder_bypassed" Critical
         "Another tc program has attached in front of a member's, and has passed its packets to the host"
@@ -231,6 +234,7 @@ codes! {
     MemberStalled = "member_stalled" Critical raise_after 5
         "A member's forwarder or control task has stopped running"
         "Give the daemon CPU time, or restart it";
+    /// It is only a warning if gossip still passes, and another member has taken over.
     /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other).
     MemberIsolated = "member_isolated" Critical raise_after 5
         "Half or more of a member's peers do not respond to it"

@@ -43,7 +43,7 @@ pub struct ClusterProblem {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ProblemSeverity {
-    /// Clients may be failing now, or a member cannot serve.
+    /// Clients may be failing now, or data is at risk.
     Critical,
     /// Clients are served, but the operator should correct something.
     Warning,

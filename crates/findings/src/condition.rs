@@ -6,6 +6,9 @@ use std::time::Duration;
 use phalanx_admin::{Code, ProblemSeverity, Subject};
 use phalanx_flow::MemberId;
 
+/// A failover or a server's restart ends within this time. With the time to detect it, an outage is critical within 15 s.
+pub const BRIEF_OUTAGE: Duration = Duration::from_secs(8);
+
 /// Creates a [`Condition`]: `condition!(about, severity, summary, detail, fields…)`.
 ///
 /// `about` is a code, or a code and a subject. `summary` is the log's fixed message. `detail` gives the cause and the
@@ -37,9 +40,8 @@ macro_rules! with_log_fields {
     (($about:expr, $severity:expr, $summary:expr, $detail:expr) [$(($name:ident, $value:expr))*]) => {{
         let log = {
             $(let $name = $value;)*
-            move |condition: &$crate::Condition| {
+            move |condition: &$crate::Condition, severity: &str| {
                 let code = condition.code.name();
-                let severity = condition.problem_severity().as_str();
                 let detail = condition.detail.as_str();
                 let summary = condition.summary;
                 match condition.severity {
@@ -78,7 +80,7 @@ impl From<(Code, Subject)> for About {
     }
 }
 
-type Log = Box<dyn Fn(&Condition) + Send + Sync>;
+type Log = Box<dyn Fn(&Condition, &str) + Send + Sync>;
 
 /// Something that is wrong now. [`condition!`] creates it, with the delays of its code.
 #[must_use = "a condition has no effect until it is reported"]
@@ -99,13 +101,14 @@ pub struct Condition {
     pub raise_after: Duration,
     /// How long the condition must be absent before the problem ends.
     pub clear_after: Duration,
-    /// Logs the condition, with its detector's target and fields.
+    /// Logs the condition with the problem's severity, and with its detector's target and fields.
     pub log: Log,
     /// See [`Self::logging_at_end`].
     pub log_end: Option<Box<dyn Fn() + Send + Sync>>,
     has_changing_figures: bool,
-    /// The severity while the member is ready.
+    /// The problem's severity, once the condition has lasted for `critical_after`.
     urgency: ProblemSeverity,
+    critical_after: Duration,
 }
 
 impl Condition {
@@ -130,7 +133,11 @@ impl Condition {
             log,
             log_end: None,
             has_changing_figures: false,
-            urgency: definition.severity,
+            urgency: match severity {
+                Severity::Warning => definition.severity,
+                Severity::NotReady => ProblemSeverity::Critical,
+            },
+            critical_after: Duration::ZERO,
         }
     }
 
@@ -154,9 +161,14 @@ impl Condition {
         Self { urgency: ProblemSeverity::Critical, ..self }
     }
 
-    /// Makes the problem a warning, although its code is usually critical.
+    /// Makes the problem a warning, although its code is usually critical or its member is not ready.
     pub fn while_clients_are_served(self) -> Self {
         Self { urgency: ProblemSeverity::Warning, ..self }
+    }
+
+    /// Makes a critical problem a warning until it has lasted for [`BRIEF_OUTAGE`].
+    pub fn critical_unless_brief(self) -> Self {
+        Self { critical_after: BRIEF_OUTAGE, ..self }
     }
 
     /// Names the member on the other side of a partition.
@@ -174,12 +186,14 @@ impl Condition {
         Self { log_end: Some(Box::new(log)), ..self }
     }
 
-    /// Returns whether the problem is critical, as it is if its member is not ready.
+    /// Returns the problem's severity if the condition lasts.
     pub const fn problem_severity(&self) -> ProblemSeverity {
-        match self.severity {
-            Severity::Warning => self.urgency,
-            Severity::NotReady => ProblemSeverity::Critical,
-        }
+        self.urgency
+    }
+
+    /// Returns the problem's severity when the condition has lasted for this long.
+    pub fn severity_after(&self, lasted: Duration) -> ProblemSeverity {
+        if lasted < self.critical_after { ProblemSeverity::Warning } else { self.urgency }
     }
 
     /// Returns what makes two conditions the same problem.
@@ -192,10 +206,9 @@ impl Condition {
         self.identity() == earlier.identity() && (self.has_changing_figures || self.detail == earlier.detail)
     }
 
-    /// Returns true if the problem has changed enough since `logged` to be logged again.
+    /// Returns true if the condition has changed enough since `logged` to be logged again.
     pub fn is_news_after(&self, logged: &Self) -> bool {
-        let has_other_severity = self.severity != logged.severity || self.urgency != logged.urgency;
-        has_other_severity || self.detail != logged.detail && !self.has_changing_figures
+        self.severity != logged.severity || self.detail != logged.detail && !self.has_changing_figures
     }
 }
 

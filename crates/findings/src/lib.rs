@@ -8,7 +8,7 @@ pub mod handshakes;
 pub mod host_events;
 pub mod names;
 
-pub use condition::{About, Condition, Severity};
+pub use condition::{About, BRIEF_OUTAGE, Condition, Severity};
 pub use names::named;
 pub use phalanx_admin::{Code, Subject};
 

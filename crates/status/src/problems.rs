@@ -10,10 +10,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use phalanx_admin::{ChangeLevel, ClusterProblem, Code, Event, EventKind, Subject};
+use phalanx_admin::{ChangeLevel, ClusterProblem, Code, Event, EventKind, ProblemSeverity, Subject};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
 
@@ -64,6 +64,7 @@ struct Detector {
 #[derive(Clone, Debug)]
 struct Tracked {
     condition: Arc<Condition>,
+    severity: ProblemSeverity,
     since: Instant,
     since_ms: u64,
     absent_since: Option<Instant>,
@@ -118,11 +119,11 @@ impl Problems {
 
     /// Returns the problems as member `local` lists them.
     pub fn list(&self, local: MemberId) -> Vec<ClusterProblem> {
-        self.select(|Tracked { condition, since_ms, .. }| {
+        self.select(|Tracked { condition, severity, since_ms, .. }| {
             let definition = condition.code.definition();
             Some(ClusterProblem {
                 code: definition.name.to_owned(),
-                severity: condition.problem_severity(),
+                severity: *severity,
                 seen_by: vec![local.0],
                 subject: condition.subject.clone(),
                 since_ms: *since_ms,
@@ -200,7 +201,8 @@ impl Reporter {
 
 impl Tracked {
     fn new(now: Instant, condition: Arc<Condition>) -> Self {
-        Self { condition, since: now, since_ms: wall_ms(), absent_since: None, logged: None }
+        let severity = condition.severity_after(Duration::ZERO);
+        Self { condition, severity, since: now, since_ms: wall_ms(), absent_since: None, logged: None }
     }
 
     /// A problem that is older than the pause has another cause.
@@ -251,13 +253,16 @@ impl Detector {
             if one.absent_since.is_some() {
                 continue;
             }
+            let lasted = now.saturating_duration_since(one.since);
+            let severity = one.condition.severity_after(lasted);
             let is_news = match &one.logged {
-                None => now.saturating_duration_since(one.since) >= one.condition.raise_after,
-                Some(logged) => one.condition.is_news_after(logged),
+                None => lasted >= one.condition.raise_after,
+                Some(logged) => severity != one.severity || one.condition.is_news_after(logged),
             };
+            one.severity = severity;
             if is_news {
                 one.logged = Some(Arc::clone(&one.condition));
-                news.push(Arc::clone(&one.condition));
+                news.push((Arc::clone(&one.condition), severity));
             }
         }
         // Whoever reads a line of the log must find the list up to date.
@@ -265,22 +270,19 @@ impl Detector {
         for one in ended.iter().filter(|one| one.logged.is_some()) {
             announce_end(&one.condition, history);
         }
-        for condition in news {
-            announce(&condition, history);
+        for (condition, severity) in news {
+            announce(&condition, severity, history);
         }
     }
 }
 
-fn announce(condition: &Condition, history: &History) {
-    (condition.log)(condition);
+fn announce(condition: &Condition, severity: ProblemSeverity, history: &History) {
+    (condition.log)(condition, severity.as_str());
     let level = match condition.severity {
         Severity::Warning => ChangeLevel::Warning,
         Severity::NotReady => ChangeLevel::Error,
     };
-    history.record(Event {
-        severity: Some(condition.problem_severity()),
-        ..event_of(condition, level, &condition.detail)
-    });
+    history.record(Event { severity: Some(severity), ..event_of(condition, level, &condition.detail) });
 }
 
 fn announce_end(condition: &Condition, history: &History) {

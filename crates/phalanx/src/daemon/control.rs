@@ -424,6 +424,7 @@ impl ControlDriver {
             &self.state.desired().metadata,
             &self.shared.advertiser.current(),
             &self.links,
+            self.reachability.is_demoted(),
         );
 
         self.overrides.exchange.handle_timeout(now);

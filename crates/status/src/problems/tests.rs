@@ -1,7 +1,3 @@
-use std::time::Duration;
-
-use phalanx_admin::ProblemSeverity;
-
 use super::*;
 use crate::condition;
 
@@ -43,6 +39,29 @@ fn problem_keeps_its_start_and_only_changes_are_recorded() {
     assert_eq!([first.severity, second.severity], [ProblemSeverity::Warning, ProblemSeverity::Critical]);
     assert_eq!((second.since_ms, &second.seen_by[..]), (first.since_ms, &[7][..]));
     assert_eq!(events(&problems), ["no carrier", "down"]);
+}
+
+#[test]
+fn brief_outage_is_a_warning_and_becomes_critical_without_another_report() {
+    let problems = Problems::default();
+    let start = Instant::now();
+    let outage = found(Code::ServiceFailsOpen, Severity::Warning, "down").critical_unless_brief();
+    problems.reporter().report(start, [outage]);
+    let severities = [0, 7, 8, 9].map(|second| {
+        problems.handle_timeout(start + SECOND * second);
+        problems.list(MemberId(1))[0].severity.as_str()
+    });
+    assert_eq!(severities, ["warning", "warning", "critical", "critical"]);
+    assert_eq!(events(&problems), ["down"; 2]);
+}
+
+#[test]
+fn member_that_is_not_ready_has_only_a_warning_while_its_clients_are_served() {
+    let problems = Problems::default();
+    let demoted = found(Code::BackendsUnreachable, Severity::NotReady, "demoted").while_clients_are_served();
+    problems.reporter().report(Instant::now(), [demoted]);
+    assert_eq!(problems.of(Severity::NotReady), ["demoted"]);
+    assert_eq!(problems.list(MemberId(1))[0].severity, ProblemSeverity::Warning);
 }
 
 #[test]

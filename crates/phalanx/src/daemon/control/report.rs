@@ -141,6 +141,7 @@ impl Monitors {
         own: &Metadata,
         vips: &Advertisements,
         links: &Links,
+        is_demoted: bool,
     ) {
         // During a rollout of pods, each comparison may catch another change on its way.
         let settle_time = Code::BackendsDiffer.definition().raise_after;
@@ -166,7 +167,8 @@ impl Monitors {
         if view.assumes_isolated
             && unresponsive.any(|member| of_echoes(member.id) != Warning::TooDistant(member.id))
         {
-            conditions.push(condition_of(&Warning::LocalFaultAssumed));
+            let isolation = condition_of(&Warning::LocalFaultAssumed);
+            conditions.push(if is_demoted { isolation.while_clients_are_served() } else { isolation });
         }
         self.view_reporter.report(now, conditions);
     }

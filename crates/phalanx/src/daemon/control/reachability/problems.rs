@@ -1,4 +1,5 @@
-//! Words the problem for each cause of a demotion.
+//! Words the problem for each cause of a demotion. It is a warning once a peer has taken over, because that peer serves the
+//! clients.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -32,6 +33,7 @@ pub(super) fn backends_unreachable(
         better = named(better)
     );
     condition!(Code::BackendsUnreachable, Severity::NotReady, "backends unreachable from this member", detail, peer = %better)
+        .while_clients_are_served()
 }
 
 /// The problem of a member whose hand-offs reach no peer, and for which the `better` one has taken over.
@@ -45,6 +47,7 @@ pub(super) fn hand_offs_lost(better: MemberId) -> Condition {
     );
     condition!(Code::HandOffsBlocked, Severity::NotReady, "hand-offs reach no other member", detail, peer = %better)
         .raise_after(Duration::ZERO)
+        .while_clients_are_served()
 }
 
 /// The problem of a member whose replies are lost. It is not ready if a `better` peer has taken over.
@@ -55,14 +58,15 @@ pub(super) fn clients_unreachable(vip: IpAddr, why: &str, better: Option<MemberI
     };
     let detail = format!("this member cannot deliver the replies from {vip}, because {why}; {outcome}");
     let why = why.to_owned();
-    condition!(
+    let condition = condition!(
         Code::ClientsUnreachable,
         severity,
         "clients unreachable from this member",
         detail,
         %vip,
         reason = why
-    )
+    );
+    if better.is_some() { condition.while_clients_are_served() } else { condition.critical_unless_brief() }
 }
 
 /// The problem of a member whose forwarder was bypassed. It is not ready if a `better` peer has taken over.
@@ -80,11 +84,16 @@ pub(super) fn bypassed(Bypass { programs, lasts }: &Bypass, better: Option<Membe
          make it return TC_ACT_UNSPEC, or attach it last"
     );
     let programs = programs.clone();
-    condition!(
+    let condition = condition!(
         Code::ForwarderBypassed,
         severity,
         "another tc program bypasses the forwarder",
         detail,
         programs
-    )
+    );
+    if *lasts && better.is_none() {
+        condition.critical_unless_brief()
+    } else {
+        condition.while_clients_are_served()
+    }
 }

@@ -81,7 +81,7 @@ groups:
         # The probes that a crash loses stay in the range for a minute.
         expr: sum by (member) (increase(phalanx_echoes_lost_total[1m])) > 10
         for: 2m
-        labels: { severity: critical, code: handoffs_blocked }
+        labels: { severity: warning, code: handoffs_blocked }
         annotations:
           summary: "Member {{ $labels.member }} does not reply to hand-off probes"
           description: "Gossip may still work. Check the firewall rules, MTU and routes between the members' data addresses."

@@ -248,15 +248,15 @@ codes! {
         "A seed or a peer has another key, cluster name or cluster-wide setting, is behind NAT, or receives none of a member's gossip"
         "Give all members the same `[cluster]` section and key, and let gossip pass (UDP port 7946 by default) without NAT";
     /// See [the ports](../set-up/hosts.md#requirements).
-    GossipPortBlocked = "gossip_port_blocked" Critical raise_after 5
+    GossipPortBlocked = "gossip_port_blocked" Warning raise_after 5
         "Gossip reaches a member only over QUIC, so a member that restarts may not join"
         "Let `cluster.gossip_port` (UDP port 7946 by default) pass between the members in both directions";
     /// See [the ports](../set-up/hosts.md#requirements).
-    TransferPortBlocked = "transfer_port_blocked" Critical raise_after 5
+    TransferPortBlocked = "transfer_port_blocked" Warning raise_after 5
         "Gossip reaches a member but QUIC does not, so the connections that the two share have no backup"
         "Let `cluster.transfer_port` (UDP port 7947 by default) pass between the members in both directions";
     /// See [the ports](../set-up/hosts.md#requirements).
-    HandOffsBlocked = "handoffs_blocked" Critical raise_after 5
+    HandOffsBlocked = "handoffs_blocked" Warning raise_after 5
         "Gossip reaches a member but hand-offs do not"
         "Let `cluster.handoff_port` (UDP port 6081 by default) pass between the members in both directions";
     /// See [MTU](../set-up/mtu.md).

@@ -106,10 +106,12 @@ codes! {
     SeveralPrimaries = "several_primaries" Critical
         "Several backends of a service with `primary_only` have been healthy for 5 s. All get connections. With `single_primary`, new connections wait instead, also for a former primary that hangs"
         "Stop, demote or drain the false primary";
+    /// It is only a warning for its first 8 s, in which a server may restart.
     /// See [failed backends](../operate/failed-backends.md).
     ServiceFailsOpen = "service_fails_open" Critical
         "No backend of a service is healthy, so all of them are used"
         "Repair the backends; `phalanx services` shows why their checks fail";
+    /// With `all_down = "refuse"`, it is reported at once, and is only a warning for its first 8 s, which cover a switchover.
     /// See [failed backends](../operate/failed-backends.md).
     ServiceHasNoBackend = "service_has_no_backend" Critical raise_after 5
         "A service has no usable backend, so it serves no new connections"

@@ -127,7 +127,7 @@ impl Report {
                 let detail = format!(
                     "service {service} has no healthy backend that takes new connections, so it fails open and uses the unhealthy ones; check that its backends are running and not drained"
                 );
-                conditions.push(condition!(about(Code::ServiceFailsOpen), Severity::Warning, "no healthy backend; failing open", detail, %service));
+                conditions.push(condition!(about(Code::ServiceFailsOpen), Severity::Warning, "no healthy backend; failing open", detail, %service).critical_unless_brief());
             } else if health.uses_spares(key)
                 && !expects_vacancy(spec)
                 && health.usable(spec).weights.iter().any(|weight| *weight > 0)
@@ -141,7 +141,7 @@ impl Report {
                 let detail = format!(
                     "service {service} has no usable backend, so it refuses new connections; check that its backends are running and not drained"
                 );
-                conditions.push(condition!(about(Code::ServiceHasNoBackend), Severity::Warning, "no usable backend; refusing connections", detail, %service).at_once());
+                conditions.push(condition!(about(Code::ServiceHasNoBackend), Severity::Warning, "no usable backend; refusing connections", detail, %service).at_once().critical_unless_brief());
             }
             log_recovery(spec, before, health);
         }

@@ -77,13 +77,14 @@ codes! {
     BackendUnhealthy = "backend_unhealthy" Warning
         "A backend fails its health checks, and gets no new connections"
         "Repair the server or its setup, starting from the reason that the problem names";
+    /// It is only a warning until clients have failed for 8 s.
     /// Members judge the handshakes of the last 48 s, so it can last until 70 s after the repair.
     /// See [clients cannot connect](../on-call/symptoms.md#clients-cannot-connect-although-the-backends-are-healthy).
     ServiceHandshakesFail = "service_handshakes_fail" Critical clear_after 15
         "Clients' SYNs reach a service, but a twentieth or more of their handshakes do not complete"
         "Check the likely causes that the problem names; `phalanx doctor` tests some of them";
-    /// It is only a warning if members [retry the SYNs](../set-up/source-nat.md#retries) on other backends, unless several
-    /// backends are silent, or more refuse than `retries` allows.
+    /// It is only a warning until clients have failed for 8 s, while [retries](../set-up/source-nat.md#retries) on other
+    /// backends serve them, and while the backend is ejected.
     /// Members judge the handshakes of the last 48 s, so it can last until 70 s after the repair.
     /// See [clients cannot connect](../on-call/symptoms.md#clients-cannot-connect-although-the-backends-are-healthy), and
     /// [ejection](../operate/failed-backends.md#backends-that-pass-their-checks-and-fail-their-clients).

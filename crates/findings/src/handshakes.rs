@@ -10,7 +10,7 @@ mod watcher;
 
 pub use ledger::{Ledger, Tally};
 pub use verdict::{Evidence, Verdict, judge, judge_share};
-pub use watcher::{Failure, Watcher, is_opening};
+pub use watcher::{Failure, PATIENCE, Watcher, is_opening};
 
 #[cfg(test)]
 mod tests;

@@ -5,3 +5,4 @@ pub mod handshakes;
 pub mod pins;
 pub mod server_roles;
 pub mod sources;
+pub mod unserved_clients;

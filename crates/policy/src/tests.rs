@@ -22,6 +22,7 @@ use phalanx_verdicts::{Health, HealthTable};
 use crate::actions::Actions;
 use crate::backends::ejection;
 use crate::backends::handshakes::{Reports, judge_services};
+use crate::backends::unserved_clients::UnservedClients;
 use crate::members::gossiped_weight::{WeightInputs, gossiped_weight};
 use crate::members::leave;
 use crate::members::lost_members::{Forgotten, LostMembers};
@@ -291,6 +292,7 @@ fn handshakes_are_judged_by_all_members_and_eject_only_if_all_have_replied() {
                 own: own.clone(),
                 refused,
                 silent: [].into(),
+                unserved: UnservedClients::default(),
                 peers: vec![peer.clone()],
                 is_complete,
             };
@@ -298,48 +300,82 @@ fn handshakes_are_judged_by_all_members_and_eject_only_if_all_have_replied() {
         };
         let with_refusals = judge([cluster.service().key()].into());
         assert!(
-            with_refusals.failures.values().all(|found| !found.contains("through member")),
+            with_refusals.failures.values().all(|found| !found.detail.contains("through member")),
             "{with_refusals:?}"
         );
         assert_eq!(with_refusals.ejections.len(), usize::from(ejects), "{detail}");
         let found = judge([].into());
         assert_eq!(found.failures.len(), usize::from(!detail.is_empty()), "{detail}: {found:?}");
-        assert!(found.failures.values().all(|found| found.starts_with(detail)), "{detail}: {found:?}");
+        assert!(found.failures.values().all(|found| found.detail.starts_with(detail)), "{detail}: {found:?}");
         assert_eq!(found.ejections.len(), usize::from(ejects), "{detail}");
-        assert!(found.retried.is_empty(), "only source NAT has retries: {found:?}");
+        let is_ejected = backends.contains('e');
+        assert!(
+            found.failures.values().all(|found| found.is_critical != is_ejected),
+            "only source NAT has retries: {found:?}"
+        );
     }
 }
 
 #[test]
-fn retries_hide_refusing_backends_but_only_one_silent_backend() {
+fn handshakes_are_critical_only_if_clients_have_failed_for_eight_seconds() {
     const WORKS: (u64, usize) = (10, 0);
     const FAILS: (u64, usize) = (0, 10);
-    // The outcomes of each backend, the service's retries, whether the failures are refusals, and the numbers of failing
-    // backends and of those that retries hide.
-    for (counts, retries, are_refusing, expected) in [
-        ([FAILS, WORKS, WORKS], 2, false, (1, 1)),
-        ([FAILS, WORKS, WORKS], 0, false, (1, 0)),
-        ([FAILS, FAILS, WORKS], 2, false, (2, 0)),
-        ([FAILS, FAILS, WORKS], 2, true, (2, 2)),
-        ([FAILS, FAILS, WORKS], 1, true, (2, 0)),
-        ([(5, 5), WORKS, WORKS], 2, false, (1, 1)),
+    const HALF: (u64, usize) = (5, 5);
+    let (hidden, of_backend, of_service) =
+        ("handshakes with backend", "clients cannot connect to backend", "clients cannot connect to service");
+    // The outcomes of each backend, the service's retries, the backend whose clients have failed and for how many seconds, and the
+    // problems that follow, each with whether it is critical.
+    for (counts, retries, failed, expected) in [
+        ([FAILS, WORKS, WORKS], 2, None, &[(hidden, false)][..]),
+        ([FAILS, FAILS, WORKS], 2, None, &[(hidden, false), (hidden, false)]),
+        ([HALF, WORKS, WORKS], 2, None, &[(hidden, false)]),
+        ([HALF; 3], 2, None, &[]),
+        ([FAILS, WORKS, WORKS], 2, Some((1, 20)), &[(hidden, false)]),
+        ([FAILS, WORKS, WORKS], 2, Some((0, 8)), &[(of_backend, true)]),
+        ([FAILS, WORKS, WORKS], 0, None, &[(of_backend, true)]),
+        ([FAILS; 3], 2, Some((1, 7)), &[(of_service, false)]),
+        ([FAILS; 3], 2, Some((1, 8)), &[(of_service, true)]),
     ] {
         let cluster = Cluster::with("...", ".", |service| {
             service.method = Method::Snat;
             service.retries = Some(retries);
         });
         let service = cluster.service();
+        let mut unserved = UnservedClients::default();
+        if let Some((at, seconds)) = failed {
+            for now in [cluster.now, cluster.now + Duration::from_secs(seconds)] {
+                unserved.update(now, [((service.key(), backend(at)), Duration::ZERO)], |_| true);
+            }
+        }
         let reports = Reports {
             local: LOCAL,
             own: evidence(service, counts),
-            refused: if are_refusing { [service.key()].into() } else { [].into() },
-            silent: [(service.key(), backend(0))].into(),
+            refused: [service.key()].into(),
+            silent: [].into(),
+            unserved,
             peers: vec![],
             is_complete: true,
         };
         let found =
             judge_services(cluster.now, &cluster.effective.services, cluster.exchange.overrides(), reports);
-        assert_eq!((found.failures.len(), found.retried.len()), expected, "{counts:?}: {found:?}");
+        assert_eq!(found.failures.len(), expected.len(), "{counts:?}, {failed:?}: {found:?}");
+        for (one, (words, is_critical)) in found.failures.values().zip(expected) {
+            assert!(one.detail.starts_with(*words) && one.is_critical == *is_critical, "{failed:?}: {one:?}");
+            assert!(one.detail.contains("restarting") && !one.detail.contains("firewall"), "{one:?}");
+        }
+    }
+}
+
+#[test]
+fn unserved_clients_count_from_their_first_syn_until_a_minute_has_passed_or_their_backend_is_out_of_use() {
+    let cluster = Cluster::new(".", ".");
+    let key = (cluster.service().key(), backend(0));
+    let failed_at = cluster.now + SECOND * 4;
+    for (seconds, is_in_use, expected) in [(59, true, Some(SECOND * 4)), (60, true, None), (1, false, None)] {
+        let mut unserved = UnservedClients::default();
+        unserved.update(failed_at, [(key, SECOND * 4)], |_| true);
+        unserved.update(failed_at + Duration::from_secs(seconds), [], |_| is_in_use);
+        assert_eq!(unserved.duration([key].into_iter()), expected, "after {seconds} s");
     }
 }
 
@@ -359,13 +395,14 @@ fn backend_that_ignores_three_syns_is_named_unless_all_do() {
             own: vec![],
             refused: [].into(),
             silent,
+            unserved: UnservedClients::default(),
             peers: vec![],
             is_complete: true,
         };
         let found =
             judge_services(cluster.now, &cluster.effective.services, cluster.exchange.overrides(), reports);
         assert_eq!(found.failures.len(), named, "{counts:?} after {seconds} s: {found:?}");
-        assert_eq!(found.retried.len(), named, "the clients are served");
+        assert!(found.failures.values().all(|found| !found.is_critical), "the clients are served");
     }
 }
 

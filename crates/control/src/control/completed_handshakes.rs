@@ -16,6 +16,7 @@ type Counts = foldhash::HashMap<(ServiceKey, BackendId), u64>;
 pub struct CompletedHandshakes {
     completed: Arc<Mutex<Counts>>,
     refused: Arc<Mutex<Counts>>,
+    last_refused: Arc<Mutex<Counts>>,
     ignored: Arc<Mutex<Counts>>,
 }
 
@@ -30,6 +31,11 @@ impl CompletedHandshakes {
         std::mem::take(&mut lock(&self.refused))
     }
 
+    /// Returns the numbers of refused SYNs since the previous call for which no other backend was left.
+    pub fn take_last_refused(&self) -> Counts {
+        std::mem::take(&mut lock(&self.last_refused))
+    }
+
     /// Returns the numbers of SYNs since the previous call that moved because their backend was silent.
     pub fn take_ignored(&self) -> Counts {
         std::mem::take(&mut lock(&self.ignored))
@@ -41,6 +47,10 @@ impl CompletedHandshakes {
 
     pub(super) fn count_refusal(&self, service: ServiceKey, backend: BackendId) {
         *lock(&self.refused).entry((service, backend)).or_default() += 1;
+    }
+
+    pub(super) fn count_last_refusal(&self, service: ServiceKey, backend: BackendId) {
+        *lock(&self.last_refused).entry((service, backend)).or_default() += 1;
     }
 
     pub(super) fn count(&self, planner: &Planner, events: &[FlowEvent]) {

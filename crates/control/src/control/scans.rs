@@ -119,6 +119,8 @@ pub(super) enum Action {
     MoveSyn { moved: Record, sequence: u32 },
     /// Count a backend's refusal of a SYN, and have the backend checked.
     ReportRefusal(ServiceKey, BackendId),
+    /// Count a refused SYN that moves to no other backend.
+    ReportLastRefusal(ServiceKey, BackendId),
     /// Count a SYN that a backend has ignored, and have the backend checked.
     ReportSilence(ServiceKey, BackendId),
     /// Send these records to other members.
@@ -272,6 +274,9 @@ impl Control {
             Action::ReportRefusal(service, backend) => {
                 self.completed.count_refusal(service, backend);
                 self.events.push_back(Event::HandshakesStalled(service, backend));
+            }
+            Action::ReportLastRefusal(service, backend) => {
+                self.completed.count_last_refusal(service, backend)
             }
             Action::ReportSilence(service, backend) => {
                 self.completed.count_silence(service, backend);

@@ -9,7 +9,7 @@ use phalanx_flow::{FlowFlags, FlowKey, FlowState, Record};
 
 /// A handshake has failed if it is still open after this time. Clients retransmit a SYN after 1 s (RFC 6298 §2.1), and
 /// old ones after 3 s.
-const PATIENCE: Duration = Duration::from_secs(4);
+pub const PATIENCE: Duration = Duration::from_secs(4);
 
 /// A SYN that follows the first one sooner is a duplicate, and no retransmission.
 const RETRANSMISSION_AFTER: Duration = Duration::from_millis(500);

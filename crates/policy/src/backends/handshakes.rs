@@ -6,11 +6,12 @@ use std::time::{Duration, Instant};
 use phalanx_config::{BackendSpec, ServiceSpec};
 use phalanx_control::overrides::Overrides;
 use phalanx_findings::handshakes::{Evidence, Verdict, judge, judge_share};
-use phalanx_findings::{ServiceBackend, named};
+use phalanx_findings::{BRIEF_OUTAGE, ServiceBackend, named};
 use phalanx_flow::{MemberId, Method};
 use phalanx_forwarder::{BackendKey, ServiceKey};
 
 use super::ejection::is_ejected;
+use super::unserved_clients::UnservedClients;
 
 /// A member's own failures are significant if they reach 1 / `OWN_SHARE` of the handshakes that an average member
 /// completes. Fewer may be noise at a member whose handshakes complete at their backups.
@@ -20,6 +21,10 @@ const OWN_SHARE: u64 = 4;
 const PARTIAL_CAUSES: &str = "one link of a bond or of an ECMP group drops packets; a route or a firewall rule covers only some \
                               clients; a server's accept queue or connection tracking table is full; a stateful filter in front \
                               of a member drops packets";
+
+/// The faults that make a backend refuse SYNs.
+const REFUSAL_CAUSES: &str = "a server refuses connections because it is stopped or restarting, or listens on another address or \
+                              port; a rule rejects the source prefix";
 
 /// A backend counts as silent after this many ignored SYNs, each within [`SILENT_WITHIN`] of the last. Each SYN was
 /// sent twice, and none during a failover, so they need not be spread over seconds as other failures must.
@@ -65,6 +70,8 @@ pub struct Reports {
     pub refused: BTreeSet<ServiceKey>,
     /// See [`SilentBackends`].
     pub silent: BTreeSet<ServiceBackend>,
+    /// The failures at this member that no retry has hidden.
+    pub unserved: UnservedClients,
     /// The evidence of each peer that has replied.
     pub peers: Vec<Vec<(ServiceBackend, Evidence)>>,
     /// Every member has replied.
@@ -74,12 +81,19 @@ pub struct Reports {
 /// The conclusions from a [`Reports`].
 #[derive(Debug, Default)]
 pub struct Findings {
-    /// What fails, as a service's name or one of its backends, with the problem's detail.
-    pub failures: BTreeMap<(String, Option<BackendKey>), String>,
-    /// The failing backends whose clients are still served, because members retry their SYNs on other backends.
-    pub retried: BTreeSet<(String, BackendKey)>,
+    /// What fails, by a service's name and perhaps one of its backends.
+    pub failures: BTreeMap<(String, Option<BackendKey>), Finding>,
     /// The backends to eject, by service.
     pub ejections: Vec<(ServiceKey, BTreeSet<BackendKey>)>,
+}
+
+/// A problem of a service or a backend.
+#[derive(Debug)]
+pub struct Finding {
+    /// What fails and why, as a sentence.
+    pub detail: String,
+    /// Clients fail, and not only briefly.
+    pub is_critical: bool,
 }
 
 /// Finds the services and backends whose handshakes fail, and the backends to eject.
@@ -99,9 +113,10 @@ pub fn judge_services(
     for service in services {
         if let Some((own, all)) = own.get(&service.key()).zip(all.get(&service.key())) {
             let has_affinity = service.affinity.is_some();
-            let tolerated = tolerated_backends(service, reports.refused.contains(&service.key()));
+            let are_refusing = reports.refused.contains(&service.key());
+            let symptoms = Symptoms { are_refusing, unserved: &reports.unserved };
             if let Some(verdict) = judge(all, has_affinity) {
-                findings.add(service, &verdict, Extent::All, tolerated);
+                findings.add(service, &verdict, Extent::All, symptoms);
                 // An ejection needs every member's evidence, because the backend may work for a member that did not
                 // reply.
                 if let Verdict::Backends(backends) = verdict
@@ -110,12 +125,12 @@ pub fn judge_services(
                 {
                     findings.ejections.push((service.key(), backends));
                 }
-            } else if let Some(verdict) = judge(own, has_affinity)
-                .filter(|_| !reports.refused.contains(&service.key()) && is_significant(own, all, members))
+            } else if let Some(verdict) =
+                judge(own, has_affinity).filter(|_| !are_refusing && is_significant(own, all, members))
             {
-                findings.add(service, &verdict, Extent::Through(reports.local), tolerated);
+                findings.add(service, &verdict, Extent::Through(reports.local), symptoms);
             } else if let Some(verdict) = judge_share(all, has_affinity) {
-                findings.add(service, &verdict, Extent::Share, tolerated);
+                findings.add(service, &verdict, Extent::Share, symptoms);
             }
         }
         findings.add_silent(service, &reports.silent);
@@ -128,7 +143,8 @@ pub fn judge_services(
                 service.name,
                 likely_causes(service.method, false)
             );
-            findings.failures.insert((service.name.clone(), Some(backend.key())), detail);
+            let finding = Finding { detail, is_critical: false };
+            findings.failures.insert((service.name.clone(), Some(backend.key())), finding);
         }
     }
     findings
@@ -140,6 +156,39 @@ enum Extent {
     All,
     Through(MemberId),
     Share,
+}
+
+/// How a service's handshakes fail at this member.
+#[derive(Clone, Copy)]
+struct Symptoms<'a> {
+    are_refusing: bool,
+    unserved: &'a UnservedClients,
+}
+
+/// What failing handshakes mean for the clients.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Effect {
+    /// Other backends have accepted their SYNs.
+    HiddenByRetries,
+    /// They have failed for no longer than a restart takes.
+    Brief,
+    Outage,
+}
+
+impl Symptoms<'_> {
+    fn effect(self, service: &ServiceSpec, verdict: &Verdict) -> Effect {
+        let failing = service.backends.iter().map(BackendSpec::key).filter(|backend| match verdict {
+            Verdict::Service => true,
+            Verdict::Backends(failing) => failing.contains(backend),
+        });
+        let has_retries = service.method == Method::Snat && service.retries_in_force() > 0;
+        match self.unserved.duration(failing.map(|backend| (service.key(), backend))) {
+            None if has_retries => Effect::HiddenByRetries,
+            Some(duration) if duration < BRIEF_OUTAGE => Effect::Brief,
+            // Without retries, the evidence has only failures that clients have seen, if not at this member.
+            None | Some(_) => Effect::Outage,
+        }
+    }
 }
 
 impl Findings {
@@ -158,56 +207,58 @@ impl Findings {
                 backend.label(),
                 service.name
             );
-            // A finding from the handshakes has more evidence, so it keeps its severity.
-            if self.failures.insert((service.name.clone(), Some(backend.key())), detail).is_none() {
-                self.retried.insert((service.name.clone(), backend.key()));
+            let subject = (service.name.clone(), Some(backend.key()));
+            if !self.failures.get(&subject).is_some_and(|known| known.is_critical) {
+                self.failures.insert(subject, Finding { detail, is_critical: false });
             }
         }
     }
 
     /// Adds a failure for the service or for each failing backend, with the likely causes.
-    fn add(&mut self, service: &ServiceSpec, verdict: &Verdict, extent: Extent, tolerated: usize) {
+    fn add(&mut self, service: &ServiceSpec, verdict: &Verdict, extent: Extent, symptoms: Symptoms<'_>) {
         let name = &service.name;
+        let effect = symptoms.effect(service, verdict);
+        let is_critical = effect == Effect::Outage;
         let causes = likely_causes(service.method, *verdict == Verdict::Service);
-        // A complete outage looks like a share while the evidence still has earlier successes.
-        let of_share = format!("{PARTIAL_CAUSES}; or, if all clients have just begun to fail: {causes}");
-        let (who, path, causes) = match extent {
-            Extent::All => ("clients", String::new(), causes),
-            Extent::Through(member) => ("clients", format!(" through member {} only", named(member)), causes),
-            Extent::Share => ("some clients", String::new(), of_share.as_str()),
+        let causes = match extent {
+            _ if symptoms.are_refusing => REFUSAL_CAUSES.to_owned(),
+            // A complete outage looks like a share while the evidence still has earlier successes.
+            Extent::Share => {
+                format!("{PARTIAL_CAUSES}; or, if all clients have just begun to fail: {causes}")
+            }
+            Extent::All | Extent::Through(_) => causes.to_owned(),
+        };
+        let (who, path) = match extent {
+            Extent::All => ("clients", String::new()),
+            Extent::Through(member) => ("clients", format!(" through member {} only", named(member))),
+            Extent::Share => ("some clients", String::new()),
         };
         let Verdict::Backends(failing) = verdict else {
-            let detail = format!(
-                "{who} cannot connect to service {name}{path}; likely causes: {causes}; or a scanner that ignores replies outnumbers the clients, which `phalanx top` shows"
-            );
-            self.failures.insert((name.clone(), None), detail);
+            if effect != Effect::HiddenByRetries {
+                let detail = format!(
+                    "{who} cannot connect to service {name}{path}; likely causes: {causes}; or a scanner that ignores replies outnumbers the clients, which `phalanx top` shows"
+                );
+                self.failures.insert((name.clone(), None), Finding { detail, is_critical });
+            }
             return;
         };
-        // A retry seldom fails too while the backends fail only a share of their clients.
-        let fully_failing = if matches!(extent, Extent::Share) { 1 } else { failing.len() };
-        let is_hidden_by_retries = fully_failing <= tolerated;
         for backend in service.backends.iter().filter(|backend| failing.contains(&backend.key())) {
-            let detail = format!(
-                "{who} cannot connect to backend {} of service {name}{path}, although other backends work; likely causes: {causes}",
-                backend.label()
-            );
-            self.failures.insert((name.clone(), Some(backend.key())), detail);
-            if is_hidden_by_retries {
-                self.retried.insert((name.clone(), backend.key()));
-            }
+            let label = backend.label();
+            let detail = if effect == Effect::HiddenByRetries {
+                format!(
+                    "handshakes with backend {label} of service {name} fail{path}, so other backends get its clients; likely causes: {causes}"
+                )
+            } else {
+                format!(
+                    "{who} cannot connect to backend {label} of service {name}{path}, although other backends work; likely causes: {causes}"
+                )
+            };
+            self.failures.insert((name.clone(), Some(backend.key())), Finding { detail, is_critical });
         }
     }
 }
 
 /// Adds one member's evidence to `all`, grouped by service.
-/// The number of a service's backends that may fail while retries still serve every client.
-///
-/// A refusal is retried at once. A silent backend costs over a second, so clients that meet two of those often give up.
-fn tolerated_backends(service: &ServiceSpec, are_refusing: bool) -> usize {
-    let retries = if service.method == Method::Snat { service.retries_in_force() as usize } else { 0 };
-    if are_refusing { retries } else { retries.min(1) }
-}
-
 fn by_service(mut all: ByService, evidence: Vec<(ServiceBackend, Evidence)>) -> ByService {
     for ((service, backend), evidence) in evidence {
         all.entry(service).or_default().push((backend, evidence));

@@ -100,12 +100,14 @@ impl SynRetries {
         }
         let Some(service) = context.planner.service_of(&record.key) else { return };
         let may_wait = service.retries > 0 && !service.fails_fast;
-        context.actions.push(Action::ReportRefusal(service.key(), record.backend));
+        let service = service.key();
+        context.actions.push(Action::ReportRefusal(service, record.backend));
         self.withheld.handle_refusal(context.now, record);
         if self.try_next_backend(context, event) {
             self.counters.refused += 1;
             return;
         }
+        context.actions.push(Action::ReportLastRefusal(service, record.backend));
         // A retransmitted SYN may try every backend again.
         let mut tried = self.forget_syn(&record.key).map(|attempts| attempts.tried).unwrap_or_default();
         tried.push(record.backend);

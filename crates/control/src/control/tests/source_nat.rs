@@ -186,6 +186,7 @@ fn refused_syn_tries_other_backends_and_then_the_client_is_refused() {
         let owner = &cluster.members[&cluster.holders(0)[0]].0;
         assert_eq!(owner.counters().retries.refused, 3 * (expected as u64 - 1));
         assert_eq!(owner.completed_handshakes().take_refused().values().sum::<u64>(), 3 * expected as u64);
+        assert_eq!(owner.completed_handshakes().take_last_refused().values().sum::<u64>(), 3);
         assert!(cluster.emitted.iter().any(|(_, event)| matches!(event, Event::HandshakesStalled(..))));
     }
 }

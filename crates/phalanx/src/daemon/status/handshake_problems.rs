@@ -15,7 +15,7 @@ use super::run_blocking;
 use crate::daemon::operator_request::Request;
 use crate::daemon::peer_rpc;
 use crate::daemon::peers::Peers;
-use crate::daemon::policy::backends::handshakes::{Reports, judge_services};
+use crate::daemon::policy::backends::handshakes::{Finding, Reports, judge_services};
 
 const JUDGE_EVERY: Duration = Duration::from_secs(2);
 
@@ -32,7 +32,7 @@ pub(in crate::daemon) async fn run(
         let status = counter.shared.status.load_full();
         let now = Instant::now();
         let findings = judge_services(now, &status.services, &status.overrides, reports);
-        reporter.report(now, findings.failures.into_iter().map(|one| failure(one, &findings.retried)));
+        reporter.report(now, findings.failures.into_iter().map(failure));
         for (service, backends) in findings.ejections {
             let _ = requests.send(Request::Eject(service, backends)).await;
         }
@@ -61,26 +61,20 @@ async fn collect(counter: &Arc<HandshakeCounter>, peers: &Peers) -> Reports {
     let peers = replies.into_iter().map(|(_, evidence)| evidence).collect();
     let refused = lock(&counter.refusals).keys().copied().collect();
     let silent = lock(&counter.silent).backends().collect();
-    Reports { local: counter.local, own, refused, silent, peers, is_complete: missing.is_empty() }
+    let unserved = lock(&counter.unserved).clone();
+    Reports { local: counter.local, own, refused, silent, unserved, peers, is_complete: missing.is_empty() }
 }
 
-fn failure(
-    ((service, backend), detail): ((String, Option<BackendKey>), String),
-    retried: &BTreeSet<(String, BackendKey)>,
-) -> Condition {
+fn failure(((service, backend), finding): ((String, Option<BackendKey>), Finding)) -> Condition {
+    let Finding { detail, is_critical } = finding;
     let failure = if let Some(backend) = backend {
         let about = (Code::BackendHandshakesFail, Subject::backend(&service, backend));
-        let failure =
-            condition!(about, Severity::Warning, "handshakes with backend fail", detail, %service, %backend);
-        if retried.contains(&(service.clone(), backend)) {
-            failure.while_clients_are_served()
-        } else {
-            failure
-        }
+        condition!(about, Severity::Warning, "handshakes with backend fail", detail, %service, %backend)
     } else {
         let about = (Code::ServiceHandshakesFail, Subject::service(&service));
         condition!(about, Severity::Warning, "handshakes with service fail", detail, %service)
     };
+    let failure = if is_critical { failure } else { failure.while_clients_are_served() };
     let backend = backend.map(tracing::field::display);
     failure.logging_at_end(move || tracing::info!(%service, backend, "handshakes no longer fail"))
 }

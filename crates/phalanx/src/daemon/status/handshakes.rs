@@ -9,12 +9,13 @@ use phalanx_flow::member::Liveness;
 use phalanx_flow::{MemberId, Record};
 use phalanx_forwarder::{BackendKey, Forwarder, ServiceKey};
 use phalanx_status::ServiceBackend;
-use phalanx_status::handshakes::{Evidence, Ledger, Tally, Watcher, is_opening};
+use phalanx_status::handshakes::{Evidence, Failure, Ledger, PATIENCE, Tally, Watcher, is_opening};
 
 use super::services::service_directory;
 use super::{DaemonState, Status, lock, run_blocking};
 use crate::daemon::peer_rpc::Responder;
 use crate::daemon::policy::backends::handshakes::SilentBackends;
+use crate::daemon::policy::backends::unserved_clients::UnservedClients;
 
 /// The pause between two scans is 20 times the duration of one, within these bounds. After a pause of more than a
 /// second, some retried handshakes look abandoned.
@@ -40,6 +41,7 @@ pub(in crate::daemon) struct HandshakeCounter {
     /// When a backend of each service last refused a SYN, within the evidence's longest span.
     pub(super) refusals: Mutex<HashMap<ServiceKey, Instant>>,
     pub(super) silent: Mutex<SilentBackends>,
+    pub(super) unserved: Mutex<UnservedClients>,
     waiting_clients: Mutex<Vec<(IpAddr, IpAddr)>>,
     scans: Mutex<Scans>,
 }
@@ -66,6 +68,7 @@ impl HandshakeCounter {
             ledger: Mutex::default(),
             refusals: Mutex::default(),
             silent: Mutex::default(),
+            unserved: Mutex::default(),
             waiting_clients: Mutex::default(),
             scans: Mutex::default(),
         });
@@ -117,9 +120,19 @@ impl HandshakeCounter {
             failed.clear();
         }
         let services = std::cell::LazyCell::new(|| service_directory(&status));
-        let failed = failed.into_iter().map(|(record, failure)| {
-            ((services.key_of(&record), BackendKey::of(&record.backend)), Tally::failed(failure))
-        });
+        let backend_of = |record: &Record| (services.key_of(record), BackendKey::of(&record.backend));
+        let in_use = backends_in_use(&status);
+        let is_in_use = |backend: &ServiceBackend| in_use.get(backend) == Some(&true);
+
+        // A lone SYN may be a scanner's.
+        let timed_out =
+            failed.iter().filter(|(_, how)| matches!(how, Failure::Retried | Failure::AbandonedAgain));
+        let timed_out = timed_out.map(|(record, _)| (backend_of(record), PATIENCE));
+        let turned_away = self.shared.completed_handshakes.take_last_refused().into_keys();
+        let turned_away = turned_away.map(|(service, id)| ((service, BackendKey::of(&id)), Duration::ZERO));
+        lock(&self.unserved).update(now, timed_out.chain(turned_away), is_in_use);
+
+        let failed = failed.iter().map(|(record, how)| (backend_of(record), Tally::failed(*how)));
         let completed = self.shared.completed_handshakes.take().into_iter();
         let completed =
             completed.map(|((service, id), count)| ((service, BackendKey::of(&id)), Tally::completed(count)));
@@ -128,10 +141,9 @@ impl HandshakeCounter {
         refusals.retain(|_, at| now < *at + EVIDENCE_LASTS);
         refusals.extend(refused.keys().map(|(service, _)| (*service, now)));
         drop(refusals);
-        let in_use = backends_in_use(&status);
         let ignored = self.shared.completed_handshakes.take_ignored();
         let by_key = ignored.iter().map(|((service, id), count)| ((*service, BackendKey::of(id)), *count));
-        lock(&self.silent).update(now, by_key, |one| in_use.get(one) == Some(&true));
+        lock(&self.silent).update(now, by_key, is_in_use);
         let refused = refused.into_iter().chain(ignored);
         let refused =
             refused.map(|((service, id), count)| ((service, BackendKey::of(&id)), Tally::refused(count)));

@@ -9,7 +9,7 @@ mod verdict;
 mod watcher;
 
 pub use ledger::{Ledger, Tally};
-pub use verdict::{Evidence, Verdict, judge, judge_share};
+pub use verdict::{Evidence, Verdict, judge, judge_share, working_backends};
 pub use watcher::{Failure, PATIENCE, Watcher, is_opening};
 
 #[cfg(test)]

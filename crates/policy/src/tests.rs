@@ -281,6 +281,23 @@ fn handshakes_are_judged_by_all_members_and_eject_only_if_all_have_replied() {
             "some clients cannot connect to backend 10.0.2.21",
             false,
         ),
+        // An accept queue overflows, and all handshakes complete at the peer.
+        (
+            "...",
+            [(0, 5), (0, 0), (0, 0)],
+            [(10, 5), WORKS, WORKS],
+            true,
+            "some clients cannot connect to backend 10.0.2.21",
+            false,
+        ),
+        (
+            "...",
+            first,
+            [(30, 0), WORKS, WORKS],
+            true,
+            "clients cannot connect to backend 10.0.2.21 of service web through member 1 only",
+            false,
+        ),
         ("...", [(0, 1); 3], [(100, 0); 3], true, "", false),
         ("e..", [WORKS; 3], [WORKS; 3], true, "clients could not connect to backend 10.0.2.21", false),
     ] {

@@ -120,6 +120,13 @@ pub fn judge_share(evidence: &[(BackendKey, Evidence)], has_affinity: bool) -> O
     })
 }
 
+/// Returns the backends that have completed some handshakes, and have failed no share of their clients.
+pub fn working_backends(evidence: &[(BackendKey, Evidence)]) -> BTreeSet<BackendKey> {
+    let works = |tally: Tally| tally.completed >= FEW && !is_share(tally.credible(), tally.completed);
+    let backends = by_backend(evidence, SPANS.len() - 1).into_iter();
+    backends.filter(|(_, span)| works(span.tally)).map(|(backend, _)| backend).collect()
+}
+
 /// Adds up the members' evidence in one of the [`SPANS`].
 fn by_backend(evidence: &[(BackendKey, Evidence)], span: usize) -> BTreeMap<BackendKey, Span> {
     let mut backends: BTreeMap<BackendKey, Span> = BTreeMap::new();

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_config::{BackendSpec, ServiceSpec};
 use phalanx_control::overrides::Overrides;
-use phalanx_findings::handshakes::{Evidence, Verdict, judge, judge_share};
+use phalanx_findings::handshakes::{Evidence, Verdict, judge, judge_share, working_backends};
 use phalanx_findings::{BRIEF_OUTAGE, ServiceBackend, named};
 use phalanx_flow::{MemberId, Method};
 use phalanx_forwarder::{BackendKey, ServiceKey};
@@ -108,6 +108,7 @@ pub fn judge_services(
 ) -> Findings {
     let members = reports.peers.len() as u64 + 1;
     let own = by_service(ByService::new(), reports.own);
+    let of_peers = reports.peers.iter().cloned().fold(ByService::new(), by_service);
     let all = reports.peers.into_iter().fold(own.clone(), by_service);
     let mut findings = Findings::default();
     for service in services {
@@ -125,8 +126,9 @@ pub fn judge_services(
                 {
                     findings.ejections.push((service.key(), backends));
                 }
-            } else if let Some(verdict) =
-                judge(own, has_affinity).filter(|_| !are_refusing && is_significant(own, all, members))
+            } else if let Some(verdict) = judge(own, has_affinity)
+                .filter(|_| !are_refusing && is_significant(own, all, members))
+                .and_then(|verdict| where_peers_succeed(verdict, own, of_peers.get(&service.key())?))
             {
                 findings.add(service, &verdict, Extent::Through(reports.local), symptoms);
             } else if let Some(verdict) = judge_share(all, has_affinity) {
@@ -264,6 +266,25 @@ fn by_service(mut all: ByService, evidence: Vec<(ServiceBackend, Evidence)>) -> 
         all.entry(service).or_default().push((backend, evidence));
     }
     all
+}
+
+/// Narrows a verdict on this member's `own` evidence to the backends that work for its peers. Only that shows a fault in this
+/// member's path. A backend that fails a share of everyone's clients looks dead to a member whose handshakes complete at their
+/// backups.
+fn where_peers_succeed(
+    verdict: Verdict,
+    own: &[(BackendKey, Evidence)],
+    of_peers: &[(BackendKey, Evidence)],
+) -> Option<Verdict> {
+    let working = working_backends(of_peers);
+    match verdict {
+        Verdict::Service => {
+            let mut failing = own.iter().filter(|(_, evidence)| evidence.counts().1 > 0);
+            failing.any(|(backend, _)| working.contains(backend)).then_some(Verdict::Service)
+        }
+        Verdict::Backends(failing) if failing.is_disjoint(&working) => None,
+        Verdict::Backends(failing) => Some(Verdict::Backends(&failing & &working)),
+    }
 }
 
 /// Whether this member's `own` failures on some backend are too many to be noise, compared with the completions of

@@ -141,6 +141,20 @@ fn each_handshake_is_counted_once_by_its_outcome() {
 }
 
 #[test]
+fn excused_handshakes_never_fail_however_late_the_next_scan_is() {
+    let mut member = Member { half_open_timeout: 64, ..Member::new() };
+    member.step(&[(1, Patient, 5)]);
+    member.watcher.excuse_open();
+    member.second += 20;
+    member.step(&[(1, Patient, 2)]);
+    member.run(70, 1, &[]);
+    assert_eq!(
+        member.ledger.totals()[&(WEB, backend(1))],
+        Handshakes { completed: 0, retried: 2, abandoned: 0 }
+    );
+}
+
+#[test]
 fn udp_flows_and_recovered_connections_have_no_handshake() {
     let syn = Member::new().record(1, Served);
     assert!(is_opening(&syn));

@@ -52,6 +52,8 @@ struct Handshake {
     scanned: Instant,
     is_retried: bool,
     is_reported: bool,
+    /// Its completion may have been missed.
+    is_excused: bool,
 }
 
 /// Whether a record is that of a TCP handshake in progress. A UDP flow with one datagram is half-open too, and so is a
@@ -77,13 +79,23 @@ impl Watcher {
                 known.scanned = now;
             } else if self.open.len() < MAX_TRACKED {
                 let (first_syn, scanned) = (last_syn, now);
-                let new = Handshake { record, first_syn, scanned, is_retried: false, is_reported: false };
+                let new = Handshake {
+                    record,
+                    first_syn,
+                    scanned,
+                    is_retried: false,
+                    is_reported: false,
+                    is_excused: false,
+                };
                 self.open.insert(record.key, new);
             }
         }
         let (mut failed, mut late, mut lookups) = (Vec::new(), Vec::new(), 0..MAX_LOOKUPS);
         self.open.retain(|key, handshake| {
             let is_open = handshake.scanned == now;
+            if handshake.is_excused {
+                return is_open;
+            }
             // A record that has left no established one behind has expired or was evicted.
             let has_failed = !handshake.is_reported
                 && if is_open {
@@ -104,6 +116,14 @@ impl Watcher {
             (record, if is_retried { Failure::Retried } else { self.abandon(now, &record.key) })
         };
         failed.into_iter().map(classify).chain(late).collect()
+    }
+
+    /// Counts none of the last scan's open handshakes as failed. A connection that finds the flow table full keeps its half-open
+    /// record.
+    pub fn excuse_open(&mut self) {
+        for handshake in self.open.values_mut() {
+            handshake.is_excused = true;
+        }
     }
 
     fn abandon(&mut self, now: Instant, key: &FlowKey) -> Failure {

@@ -24,10 +24,6 @@ const SCAN_PAUSE: (Duration, Duration) = (Duration::from_millis(900), Duration::
 /// No handshake counts as evidence for longer.
 const EVIDENCE_LASTS: Duration = Duration::from_secs(50);
 
-/// How long failures are ignored after the forwarder has missed a record or an event. It exceeds the time for which a
-/// handshake may stay open.
-const BLIND_FOR: Duration = Duration::from_secs(6);
-
 /// The most clients of one scan whose routes are looked up.
 const MAX_WAITING_CLIENTS: usize = 16;
 
@@ -49,8 +45,8 @@ pub(in crate::daemon) struct HandshakeCounter {
 #[derive(Default)]
 struct Scans {
     watcher: Watcher,
-    /// The forwarder's count of the SYNs, flows and events that it has not recorded, and when that last grew.
-    missed: Option<(u64, Option<Instant>)>,
+    /// The forwarder's count of the SYNs, flows and events that it has not recorded.
+    missed: Option<u64>,
 }
 
 impl HandshakeCounter {
@@ -114,10 +110,9 @@ impl HandshakeCounter {
         let mut failed = scans.watcher.handle_scan(now, own, |key| self.forwarder.get(key).is_some());
         // Completions are invisible then, so the failures alone would mislead. Each cause is a problem of its own.
         let missed = counters.syns_unrecorded + counters.table_full + counters.events_lost;
-        let missed_at = scans.missed.and_then(|(before, at)| if missed > before { Some(now) } else { at });
-        scans.missed = Some((missed, missed_at));
-        if missed_at.is_some_and(|at| now < at + BLIND_FOR) {
+        if scans.missed.replace(missed).is_some_and(|before| missed > before) {
             failed.clear();
+            scans.watcher.excuse_open();
         }
         let services = std::cell::LazyCell::new(|| service_directory(&status));
         let backend_of = |record: &Record| (services.key_of(record), BackendKey::of(&record.backend));

@@ -202,6 +202,7 @@ codes! {
     RouterMissesMember = "router_misses_member" Warning raise_after 1
         "The router answers other members but not this one, so its VIPs and gateways have moved to them"
         "Check that member's switch port for isolation, a missing VLAN or a filter";
+    /// It is only a warning while the router answers ARP or NDP.
     /// See [the router](../set-up/lan.md#the-router).
     RouterSilent = "router_silent" Critical raise_after 3
         "The router does not answer the member that has a VIP or a gateway, and no member that it answers can take it"

@@ -470,6 +470,22 @@ fn vip_leaves_a_member_only_for_a_peer_that_the_router_answers() {
 }
 
 #[test]
+fn silent_router_is_critical_only_if_it_answers_no_arp_either() {
+    use RouterState::{Answering, Silent};
+    let mut cluster = Cluster::new(1);
+    cluster.set_test(1, Answering, Answering, VipPings::Passing);
+    cluster.outcome();
+    for (discovery, expected) in [(Answering, "warning"), (Silent, "critical")] {
+        cluster.set_test(1, discovery, Silent, VipPings::Lost);
+        cluster.settle();
+        let found = crate::handicap::conditions(MemberId(1), &cluster.settle()[0]);
+        let found: Vec<_> =
+            found.iter().map(|one| (one.code.name(), one.problem_severity().as_str())).collect();
+        assert_eq!(found, [("router_silent", expected)]);
+    }
+}
+
+#[test]
 fn unstable_member_keeps_a_vip_only_if_no_stable_one_can_serve_it() {
     let mut cluster = Cluster::new(3);
     let (first, _) = cluster.outcome();

@@ -202,6 +202,7 @@ runs! {
     server_that_rejects_new_connections: Pair, [RejectsNew];
     server_that_drops_new_connections: Pair, [DropsNew];
     router_that_ignores_all_pings: Pair, [MuteRouter, ChecksRefused];
+    router_that_begins_to_drop_all_pings: Pair, [RouterDropsPings];
     router_that_ignores_one_member: Pair, [RouterIgnoresOne];
     router_that_limits_pings: Pair, [RouterLimitsPings];
     router_that_fails_over: Pair, [VrrpBackup];

@@ -37,6 +37,8 @@ pub(super) enum Surrounding {
     RouterIgnoresOne,
     RouterLimitsPings,
     RouterForwardsNoPings,
+    /// It begins to drop the pings for itself and those that it forwards.
+    RouterDropsPings,
     /// The router's address moves to another MAC address, which accepts no packets for it.
     VrrpBackup,
     /// The server's firewall does this with the health checks, and passes the clients.
@@ -62,6 +64,7 @@ impl Surrounding {
     pub(super) const fn problems(self) -> &'static [&'static str] {
         match self {
             Self::RejectsNew | Self::DropsNew => &["service_handshakes_fail"],
+            Self::RouterDropsPings => &["router_silent"],
             Self::ChecksDropped | Self::ChecksRefused => &["backend_unhealthy", "service_fails_open"],
             _ => &[],
         }
@@ -139,6 +142,9 @@ impl Surrounding {
         let is_check = format!("ip saddr {{ {}, {} }} tcp dport {PORT}", V4.member(1), V4.member(2));
         match self {
             Self::MuteRouter => self.filter(router, &format!("{IS_PING} drop")),
+            Self::RouterDropsPings => {
+                self.add(router, "filter hook prerouting priority 0", &format!("{IS_PING} drop"));
+            }
             Self::RouterIgnoresOne => {
                 self.filter(router, &format!("ip saddr {} {IS_PING} drop", V4.member(3 - site.holder())));
             }

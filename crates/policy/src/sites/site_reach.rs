@@ -65,6 +65,8 @@ pub struct SiteReach<'a> {
     /// The sites that services name, or none once this member has seen a member of another site. Until then, it cannot tell
     /// a stopped site from a cut WAN.
     pub unmet: BTreeSet<&'a str>,
+    /// The sites that an operator has drained.
+    pub drained: BTreeSet<&'a str>,
 }
 
 impl SiteReach<'_> {
@@ -97,7 +99,7 @@ impl SiteReach<'_> {
         sites
     }
 
-    /// Returns a condition for each unreachable one of `sites`, and for each VIP whose sites have no members.
+    /// Returns a condition for each unreachable one of `sites`, and for each VIP whose sites have no members and are not all drained.
     pub fn conditions(
         &self,
         sites: &[SiteStatus],
@@ -120,6 +122,9 @@ impl SiteReach<'_> {
             |name: &String| sites.iter().any(|site| site.name == *name && site.reachable.is_some());
         let orphans =
             services.iter().filter(|one| !one.sites.is_empty() && !one.sites.iter().any(has_members));
+        // An operator has moved the clients of a drained site away, and may have switched it off.
+        let orphans =
+            orphans.filter(|one| !one.sites.iter().all(|site| self.drained.contains(site.as_str())));
         for (vip, service) in orphans.map(|service| (service.address, service)).collect::<BTreeMap<_, _>>() {
             let detail = format!(
                 "no known member advertises VIP {vip}: service {} is only for these sites, of which this member knows no member: {}",

@@ -22,6 +22,7 @@ fn reach(members: &str) -> SiteReach<'_> {
         own_site: &members[..1],
         members: (1..).zip(members.split(' ')).map(member).collect(),
         unmet: BTreeSet::new(),
+        drained: BTreeSet::new(),
     }
 }
 
@@ -110,6 +111,17 @@ fn site_that_a_started_member_has_not_met_is_unreachable() {
         assert_eq!([sites[0].reachable, sites[1].reachable], [Some(true), reachable]);
         let found = reach.conditions(&sites, OwnerSite::Local, &cluster.effective.services);
         assert!(matches!(&found[..], [only] if only.detail.contains(words)), "{found:?}");
+    }
+}
+
+#[test]
+fn vip_without_members_is_no_problem_while_all_its_sites_are_drained() {
+    let cluster = backends_at_two_sites("...", &["b", "c"]);
+    for (drained, problems) in [(&["a", "b"][..], 1), (&["b", "c"], 0)] {
+        let reach = SiteReach { drained: drained.iter().copied().collect(), ..reach("a.") };
+        let sites = reach.sites([], &Reports::new());
+        let found = reach.conditions(&sites, OwnerSite::Local, &cluster.effective.services);
+        assert_eq!(found.len(), problems, "{drained:?}: {found:?}");
     }
 }
 

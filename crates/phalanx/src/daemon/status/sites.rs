@@ -108,7 +108,7 @@ impl SiteList {
                 status.all_sites.services.iter().flat_map(|service| &service.sites).map(String::as_str),
             );
         }
-        SiteReach { own_site, members, unmet }
+        SiteReach { own_site, members, unmet, drained: status.overrides.drained_sites(status.at).collect() }
     }
 
     async fn judge(self: Arc<Self>) {

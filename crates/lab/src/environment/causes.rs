@@ -55,8 +55,6 @@ impl Cause {
             Fault::Block(Channel::HandOffs, ..) => {
                 &[Code::SplitBrain, Code::MemberIsolated, Code::ServiceHandshakesFail]
             }
-            // The firewall also drops the hellos between a member and its seed.
-            Fault::Block(Channel::Gossip, ..) if self.is_about_host(problem) => &[Code::SeedSilent],
             // The member's own health checks fail now and then.
             Fault::LossyLink(_) => &[Code::BackendUnhealthy],
             // The member hears no other host, and clients fail until the router avoids it.

@@ -79,8 +79,9 @@ impl CompatibilityMonitor {
                 if peer.why == Incompatibility::Silent { Code::SeedSilent } else { Code::PeerIncompatible };
             let subject =
                 Subject { member: self.members.get(&peer.address).map(|id| id.0), ..Subject::default() };
-            // A failed member is one problem, also if it is a seed.
-            if code == Code::SeedSilent && self.problems.has(Code::MemberDown, &subject) {
+            // A failed member is one problem, also if it is a seed. So is a present one whose gossip port is blocked.
+            let is_present = membership.view().members.iter().any(|member| member.address == peer.address);
+            if code == Code::SeedSilent && (is_present || self.problems.has(Code::MemberDown, &subject)) {
                 continue;
             }
             conditions.push(condition!((code, subject), severity, "cannot form a cluster with peer", peer.to_string(), address = %peer.address));

@@ -10,10 +10,6 @@ const BLOCKED: Code = Code::HandOffsBlocked;
 
 /// Checks a run of 200 s, in which hand-offs to member 2 are blocked from 10 s to 60 s. Each member lists its problems.
 fn violations(failures: &[(u64, u64)], members: &[&[Listed]]) -> Vec<String> {
-    violations_with(Channel::HandOffs, failures, members)
-}
-
-fn violations_with(blocked: Channel, failures: &[(u64, u64)], members: &[&[Listed]]) -> Vec<String> {
     let start = Instant::now();
     let at = |second| start + Duration::from_secs(second);
     let problem = |(code, member, _): &Listed| ClusterProblem {
@@ -33,7 +29,7 @@ fn violations_with(blocked: Channel, failures: &[(u64, u64)], members: &[&[Liste
     };
     let samples: Vec<Vec<_>> =
         members.iter().map(|listed| (0..200).map(|second| sample(listed, second)).collect()).collect();
-    let fault = Fault::Block(blocked, Direction::In, 2);
+    let fault = Fault::Block(Channel::HandOffs, Direction::In, 2);
     let cause = Cause { fault, service: "web".to_owned(), vip: [192, 0, 2, 1].into(), backend: None };
     let faults = [Injected { cause, active: at(10)..at(60) }];
     let failures = failures.iter().map(|(from, to)| at(*from)..at(*to)).collect();
@@ -61,14 +57,6 @@ fn another_code_or_subject_names_nothing_and_has_no_cause() {
         assert!(matches!(&found[..], [_, last] if last.contains("at 12 s has no cause")), "{found:?}");
     }
     assert_eq!(violations(&[], &[&[(BLOCKED, 2, 5..6)]]).len(), 1, "it precedes the fault");
-}
-
-#[test]
-fn silent_seed_follows_only_from_blocked_gossip_on_its_path() {
-    for (blocked, seed, count) in [(Channel::Gossip, 2, 0), (Channel::Gossip, 3, 1), (Channel::Quic, 2, 1)] {
-        let found = violations_with(blocked, &[], &[&[(Code::SeedSilent, seed, 50..60)]]);
-        assert_eq!(found.len(), count, "{found:?}");
-    }
 }
 
 #[test]

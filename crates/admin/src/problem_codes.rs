@@ -165,6 +165,7 @@ codes! {
     VipOnInterface = "vip_on_interface" Warning
         "A VIP is configured on a member's interface, so that host answers ARP and NDP for it even if it cannot serve it"
         "Stop keepalived or whatever has added the address, and delete it from the interface";
+    /// It is only a warning if one has left the VIP to the other, and is then reported after 10 s.
     /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other). In JSON, `peer` is the other member.
     SplitBrain = "split_brain" Critical
         "Two members on one LAN do not see each other, so both advertise the same VIP, or one has left it to the other"

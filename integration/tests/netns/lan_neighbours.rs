@@ -201,7 +201,11 @@ fn assert_one_member_holds_all_addresses(ids: &[u32], rules: &str) {
         [(1, 2), (2, 1)].into_iter().all(|(id, peer)| {
             let list = site.ask(id, "/v1/problems");
             let mut problems = list["problems"].as_array().into_iter().flatten();
-            problems.any(|problem| problem["code"] == "split_brain" && problem["peer"] == peer)
+            problems.any(|problem| {
+                problem["code"] == "split_brain"
+                    && problem["peer"] == peer
+                    && problem["severity"] == "warning"
+            })
         })
     });
     nft("flush ruleset");

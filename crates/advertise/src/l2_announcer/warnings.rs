@@ -13,8 +13,9 @@ use super::conflict_detection::{Claimant, ConflictDetector};
 use super::split::Split;
 use crate::Advertisements;
 
-/// A member that returns from a pause may still be lost to its peers for this long.
-const SPLIT_DELAY: Duration = Duration::from_secs(3);
+/// Members also cede addresses to a peer that returns from a pause, or that is about to step aside because its hand-offs are
+/// lost. That ends within this time.
+const SPLIT_DELAY: Duration = Duration::from_secs(10);
 
 /// Names the hosts that claim a VIP.
 #[derive(Debug, Default)]
@@ -115,6 +116,7 @@ pub(super) fn split(
         condition!(about, Severity::Warning, "one side of a partition has ceded its addresses", detail, %vip, %member)
             .with_peer(member)
             .raise_after(SPLIT_DELAY)
+            .while_clients_are_served()
     };
     effects.into_iter().map(condition).collect()
 }

@@ -56,12 +56,16 @@ impl CompatibilityMonitor {
                 wait.describe(named)
             )
             .at_once(),
-            _ => condition!(
-                Code::MemberCannotJoin,
-                Severity::NotReady,
-                "member is still joining",
-                wait.describe(named)
-            ),
+            _ => {
+                let joining = condition!(
+                    Code::MemberCannotJoin,
+                    Severity::NotReady,
+                    "member is still joining",
+                    wait.describe(named)
+                );
+                // This member has found no active peer, so nobody serves the clients.
+                if matches!(wait, JoinWait::Successor(_)) { joining.at_once() } else { joining }
+            }
         });
         self.join_reporter.report(now, waiting);
     }
@@ -177,6 +181,24 @@ mod tests {
         watch.update(&both[0], None, now);
         assert_eq!(problems.of(Severity::NotReady), [""; 0]);
         problems.of(Severity::Warning)
+    }
+
+    #[test]
+    fn wait_for_a_successor_is_a_problem_as_soon_as_no_seed_has_answered() {
+        let start = Instant::now();
+        let keys = KeyRing::new(vec![[1; 32]]).unwrap();
+        let config = Config {
+            successors: (vec![MemberId(2)], Duration::from_secs(30)),
+            ..Config::new(MemberId(1), ([10, 0, 0, 1], 7946).into(), keys)
+        };
+        let membership = Membership::new(config, 1, start).unwrap();
+        let problems = Problems::default();
+        let watch = CompatibilityMonitor::new(MemberId(1), problems.clone());
+        let counts = [0, 1, 2].map(|second| {
+            watch.update_join(&membership, start + Duration::from_secs(second));
+            problems.of(Severity::NotReady).len()
+        });
+        assert_eq!(counts, [0, 0, 1]);
     }
 
     #[test]

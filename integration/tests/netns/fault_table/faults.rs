@@ -145,6 +145,8 @@ impl Fault {
                 &["clients_unreachable", "member_not_on_lan", "router_misses_member"]
             }
             (Self::Cable | Self::SilentPort, _) => OF_ISOLATION,
+            // The first member to return waits for its successor, and nobody serves meanwhile.
+            (Self::RestartAll, _) => &["member_cannot_join"],
             (Self::PowerLoss, Recipe::FloatingIp | Recipe::SharedHosts) => {
                 &["backend_unhealthy", "no_next_hop"]
             }

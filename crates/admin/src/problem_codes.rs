@@ -313,9 +313,10 @@ codes! {
     FlowTableFull = "flow_table_full" Critical raise_after 2 clear_after 60
         "A member's flow table is full, so new connections get no record, or idle connections lose theirs"
         "Raise `forwarder.max_flows`, and restart the member";
+    /// It is only a warning if no service has source NAT.
     /// The problem names the service with the most half-open records. See [the flow table](../operate/sizing.md#half-open-flows).
     HalfOpenTableFull = "half_open_table_full" Critical raise_after 2 clear_after 10
-        "New flows displace a member's half-open records within seconds, so handshakes with source NAT can fail"
+        "New flows displace a member's half-open records within seconds, so handshakes with source NAT can fail, and least connections falls back to the hash"
         "Raise `forwarder.max_half_open`, and restart the member; filter a SYN flood upstream";
     /// They are the [drops](../on-call/drops.md) with the reason `ring_full`.
     PacketsLost = "packets_lost" Critical raise_after 2 clear_after 10

@@ -42,7 +42,7 @@ pub use problems::{About, Condition, Problems, Reporter, Severity};
 pub use readiness::{FORWARDER_DEAD, Readiness, ReadinessState, state_name};
 pub use service_directory::ServiceDirectory;
 pub use syn_flood::SynFloodMonitor;
-pub use table_full::{HalfOpenMonitor, TableFullMonitor, TableLosses};
+pub use table_full::{HalfOpenMonitor, HalfOpenNeed, TableFullMonitor, TableLosses};
 pub use takeover::{TakeoverMonitor, TakeoverSample, TakeoverSpec};
 pub use takeover_observation::{Observation, Observations};
 pub use ticks::next_tick;

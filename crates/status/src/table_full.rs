@@ -57,9 +57,16 @@ impl TableFullMonitor {
     }
 }
 
-/// Watches how fast new flows displace half-open records.
-///
-/// That is harmless by itself, because the hash finds most backends again. With source NAT, a handshake fails without its record.
+/// What the services need half-open records for, beyond what the hash would find again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HalfOpenNeed {
+    /// Least connections, which falls back to the hash while records are evicted.
+    Picks,
+    /// Source NAT, whose handshakes fail without their records.
+    Sources,
+}
+
+/// Watches how fast new flows displace half-open records. That is harmless unless a service [needs](HalfOpenNeed) them.
 #[derive(Debug)]
 pub struct HalfOpenMonitor {
     reporter: Reporter,
@@ -80,21 +87,26 @@ impl HalfOpenMonitor {
         now: Instant,
         evicted: u64,
         capacity: u32,
-        has_source_nat: bool,
+        need: Option<HalfOpenNeed>,
         largest: impl FnOnce() -> Option<String>,
     ) {
         let (then, evicted_then) = self.before.replace((now, evicted)).unwrap_or((now, evicted));
         let tables_replaced = evicted.saturating_sub(evicted_then) as f64 / f64::from(capacity);
         let is_too_fast = tables_replaced > now.duration_since(then).div_duration_f64(HANDSHAKE);
-        let full = || -> Condition {
+        let full = |need: HalfOpenNeed| -> Condition {
+            let effect = match need {
+                HalfOpenNeed::Picks => "least connections falls back to the hash",
+                HalfOpenNeed::Sources => "handshakes with source NAT can fail",
+            };
             let detail = format!(
-                "this member's half-open table is full{}: new flows displace its records within seconds, so handshakes with source \
-                 NAT can fail; raise forwarder.max_half_open and restart, or filter a SYN flood upstream",
+                "this member's half-open table is full{}: new flows displace its records within seconds, so {effect}; raise \
+                 forwarder.max_half_open and restart, or filter a SYN flood upstream",
                 mostly_of(largest())
             );
-            condition!(Code::HalfOpenTableFull, Severity::Warning, "half-open table full", detail)
+            let full = condition!(Code::HalfOpenTableFull, Severity::Warning, "half-open table full", detail);
+            if need == HalfOpenNeed::Picks { full.while_clients_are_served() } else { full }
         };
-        self.reporter.report(now, (has_source_nat && is_too_fast).then(full));
+        self.reporter.report(now, need.filter(|_| is_too_fast).map(full));
     }
 }
 
@@ -145,24 +157,25 @@ mod tests {
     }
 
     #[test]
-    fn half_open_evictions_are_a_problem_only_with_source_nat_and_if_records_last_under_four_seconds() {
-        // The evictions per second from a table of 4,000, whether a service has source NAT, and whether that is a problem.
-        for (rate, has_source_nat, expected) in
-            [(900, true, false), (1_100, true, true), (9_000, false, false)]
-        {
+    fn half_open_evictions_are_a_problem_only_if_needed_records_last_under_four_seconds() {
+        use HalfOpenNeed::{Picks, Sources};
+        // The evictions per second from a table of 4,000, what the services need, and the problem's severity.
+        for (rate, need, expected) in [
+            (900, Some(Sources), None),
+            (1_100, Some(Sources), Some("critical")),
+            (1_100, Some(Picks), Some("warning")),
+            (9_000, None, None),
+        ] {
             let problems = Problems::default();
             let start = Instant::now();
             let mut monitor = HalfOpenMonitor::new(&problems);
             for second in 0..5 {
                 let now = start + Duration::from_secs(second);
-                monitor.update(now, 50_000 + rate * second, 4_000, has_source_nat, || Some("dns".to_owned()));
+                monitor.update(now, 50_000 + rate * second, 4_000, need, || Some("dns".to_owned()));
             }
-            let details = problems.of(Severity::Warning);
-            assert_eq!(
-                details.iter().any(|one| one.contains("service dns")),
-                expected,
-                "{rate}: {details:?}"
-            );
+            let listed = problems.list(phalanx_flow::MemberId(1));
+            assert_eq!(listed.first().map(|one| one.severity.as_str()), expected, "{rate}: {listed:?}");
+            assert!(listed.iter().all(|one| one.detail.contains("service dns")), "{listed:?}");
         }
     }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use phalanx_advertise::Advertisements;
-use phalanx_config::{Config, ServiceSpec};
+use phalanx_config::{Balance, Config, ServiceSpec};
 use phalanx_control::Control;
 use phalanx_doctor::CLIENT_MTU;
 use phalanx_flow::MemberId;
@@ -11,8 +11,8 @@ use phalanx_flow::member::Liveness;
 use phalanx_forwarder::{Counters, Drop, ForwarderKind, ServiceKey};
 use phalanx_membership::{Metadata, View, Warning};
 use phalanx_status::{
-    Code, Condition, HalfOpenMonitor, OverloadMonitor, PacketLossMonitor, Problems, Reporter, Severity,
-    Subject, SynFloodMonitor, TableFullMonitor, TableLosses, condition, named,
+    Code, Condition, HalfOpenMonitor, HalfOpenNeed, OverloadMonitor, PacketLossMonitor, Problems, Reporter,
+    Severity, Subject, SynFloodMonitor, TableFullMonitor, TableLosses, condition, named,
 };
 
 use super::events::{about, summarize};
@@ -75,13 +75,16 @@ impl Monitors {
         let losses =
             TableLosses { refused: counters.table_full, evicted: core.counters().broken_dormant_flows };
         self.table_full.update(now, losses, core.is_nearly_full(), || name(core.largest_service()));
-        self.half_open.update(
-            now,
-            counters.half_open_evicted,
-            file.forwarder.max_half_open,
-            core.planner().has_sources(),
-            || name(core.largest_half_open_service()),
-        );
+        let need = if core.planner().has_sources() {
+            Some(HalfOpenNeed::Sources)
+        } else if services.iter().any(|service| service.balance == Balance::LeastConnections) {
+            Some(HalfOpenNeed::Picks)
+        } else {
+            None
+        };
+        self.half_open.update(now, counters.half_open_evicted, file.forwarder.max_half_open, need, || {
+            name(core.largest_half_open_service())
+        });
     }
 
     /// Returns true while replication is behind.

@@ -269,6 +269,7 @@ codes! {
     PathMtuTooSmall = "path_mtu_too_small" Warning
         "The path between two members is too small for hand-offs of full-size packets"
         "Raise the MTU, or remove `cluster.handoff_fragment`";
+    /// It is only a warning for a host at another site to which the member sends no new connections.
     /// See [MTU](../set-up/mtu.md#path-mtu-discovery).
     PathMtuBlackHole = "path_mtu_black_hole" Critical
         "The path to a member or a backend drops full-size packets without an ICMP error, so uploads hang"

@@ -7,3 +7,4 @@ pub mod site_reach;
 pub mod site_replies;
 pub mod site_results;
 pub mod site_return;
+pub mod used_paths;

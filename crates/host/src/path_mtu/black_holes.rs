@@ -34,13 +34,15 @@ const DROPS: u8 = 8;
 pub struct BlackHoleDriver(JoinHandle<()>);
 
 impl BlackHoleDriver {
-    /// Starts testing the paths to the destinations of `next_hops`. `member_at` identifies a member by its address.
+    /// Starts testing the paths to the destinations of `next_hops`. `member_at` identifies a member by its address, and
+    /// `carries_clients` tells whether clients depend on the path to a host.
     pub fn start(
         next_hops: &NextHopDriver,
         member_at: impl Fn(IpAddr) -> Option<MemberId> + Send + 'static,
+        carries_clients: impl Fn(IpAddr) -> bool + Send + 'static,
         problems: &Problems,
     ) -> Self {
-        Self(tokio::spawn(run(next_hops.resolved(), member_at, problems.reporter())))
+        Self(tokio::spawn(run(next_hops.resolved(), member_at, carries_clients, problems.reporter())))
     }
 }
 
@@ -102,6 +104,7 @@ impl Detector {
 async fn run(
     destinations: Arc<Mutex<Destinations>>,
     member_at: impl Fn(IpAddr) -> Option<MemberId>,
+    carries_clients: impl Fn(IpAddr) -> bool,
     reporter: Reporter,
 ) {
     let (mut detector, mut rounds) = (Detector::default(), tokio::time::interval(ROUND));
@@ -126,8 +129,11 @@ async fn run(
                 (false, _) => _ = holes.remove(&address),
             }
         }
-        reporter
-            .report(now, holes.iter().map(|(&address, &size)| black_hole(address, member_at(address), size)));
+        let describe = |(&address, &size): (&IpAddr, &u16)| {
+            let hole = black_hole(address, member_at(address), size);
+            if carries_clients(address) { hole } else { hole.while_clients_are_served() }
+        };
+        reporter.report(now, holes.iter().map(describe));
     }
 }
 

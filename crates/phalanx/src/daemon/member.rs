@@ -43,6 +43,7 @@ use super::forwarder::Choice;
 use super::kubernetes::Kubernetes;
 use super::membership::{MembershipDriver, MembershipEvent, XDP_LEASE};
 use super::peers::{Identity, Peers};
+use super::policy::sites::used_paths;
 use super::reconcile::Reconciler;
 use super::reloader::Reloader;
 use super::restart_checkpoint::{self, Resumed};
@@ -142,7 +143,21 @@ impl Member {
             let status = published.status.load();
             status.view.members.iter().find(|member| member.address.ip() == address).map(|member| member.id)
         };
-        let _black_holes = BlackHoleDriver::start(&next_hops, member_at, &problems);
+        let published = Arc::clone(&shared);
+        let local = file.member.id;
+        let carries_clients = move |host| {
+            let status = published.status.load();
+            let owner_site = status.configured.owner_site();
+            used_paths::carries_clients(
+                host,
+                local,
+                &status.view,
+                owner_site,
+                &status.services,
+                &status.health,
+            )
+        };
+        let _black_holes = BlackHoleDriver::start(&next_hops, member_at, carries_clients, &problems);
         let watcher = Watcher {
             shared: Arc::clone(&shared),
             catalog: catalog.clone(),

@@ -3,6 +3,7 @@ use phalanx_status::{Severity, condition};
 
 use super::*;
 use crate::sites::site_reach::{Reports, SiteMember, SiteReach, mark_explained, report_lifetime};
+use crate::sites::used_paths::carries_clients;
 
 /// Each member is its site's letter and its state: connected (`.`), reached only by echoes (`e`), alive only by gossip (`g`),
 /// suspected (`?`) or lost (`x`). The first one is the local member.
@@ -98,6 +99,29 @@ pub(super) fn backends_at_two_sites(backends: &str, sites: &[&str]) -> Cluster {
             site.clone_into(&mut backend.site);
         }
     })
+}
+
+#[test]
+fn path_to_another_site_carries_clients_only_without_owners_or_backends_here() {
+    let peer = IpAddr::from([10, 2, 0, 11]);
+    // The backends, this member's weight, the mode, and whether clients depend on the paths to a backend here, and to a backend
+    // and a member at the other site.
+    for (backends, weight, owner_site, expected) in [
+        ("x..", 1, OwnerSite::Entry, [true, false, false]),
+        ("xx.", 1, OwnerSite::Entry, [true, true, false]),
+        ("...", 0, OwnerSite::Entry, [true, false, true]),
+        ("...", 1, OwnerSite::Any, [true; 3]),
+    ] {
+        let Cluster { mut view, effective, health, .. } = backends_at_two_sites(backends, &[]);
+        let remote = MemberView { id: MemberId(2), address: (peer, 7946).into(), ..view.members[0].clone() };
+        view.members.push(remote);
+        for (member, site) in view.members.iter_mut().zip(["a", "b"]) {
+            member.metadata = Arc::new(Metadata { site: site.to_owned(), weight, ..Metadata::default() });
+        }
+        let found = [backend(0).address, backend(2).address, peer]
+            .map(|host| carries_clients(host, LOCAL, &view, owner_site, &effective.services, &health));
+        assert_eq!(found, expected, "{backends}, {weight}, {owner_site:?}");
+    }
 }
 
 #[test]

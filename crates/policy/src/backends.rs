@@ -4,5 +4,6 @@ pub mod ejection;
 pub mod handshakes;
 pub mod pins;
 pub mod server_roles;
+pub mod server_start;
 pub mod sources;
 pub mod unserved_clients;

@@ -518,6 +518,13 @@ impl ControlDriver {
         self.log.counters.retries = counters.retries;
         self.log.counters.server_probes = counters.server_probes;
         self.log.counters.is_behind = self.monitors.check_load(now, &self.core, &self.links);
+        let awaited_server = self.servers.awaited_server(
+            now,
+            self.state.file().member.id,
+            &self.state.effective().services,
+            self.backends.verdicts.checks(),
+            || self.shared.readiness.current().obstacles.is_empty(),
+        );
         let status = Status {
             counters: self.log.counters.clone(),
             lost: self.known_members.lost().collect(),
@@ -526,6 +533,7 @@ impl ControlDriver {
             overrides: Arc::clone(self.overrides.current()),
             health: Arc::clone(self.backends.health()),
             unresolved: self.next_hops.unresolved(),
+            awaited_server,
             slow_start: self.state.desired().selection.backends.slow_start.percents().clone(),
             ..Status::of(now, &self.core, self.state.effective())
         };

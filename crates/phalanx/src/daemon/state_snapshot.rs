@@ -75,6 +75,8 @@ pub(crate) struct Status {
     pub health: Arc<HealthTable>,
     /// The members and backends that have no next hop.
     pub unresolved: Vec<IpAddr>,
+    /// A service whose own server has yet to pass its check after this member's start.
+    pub awaited_server: Option<String>,
     /// The percentage of its weight that each backend in slow start has.
     pub slow_start: HashMap<(ServiceKey, BackendId), u32>,
     /// The number of hash slots that are pinned to each backend.
@@ -122,6 +124,7 @@ impl Status {
             overrides: Arc::default(),
             health: Arc::default(),
             unresolved: Vec::new(),
+            awaited_server: None,
             slow_start: HashMap::new(),
             pins: Arc::clone(core.pin_counts()),
             recoveries: Arc::clone(core.recoveries()),
@@ -229,6 +232,9 @@ pub(super) fn loss_risks(status: &Status, local: MemberId) -> Vec<String> {
     let served = super::policy::backends::server_roles::served_only_by(local, services, &status.health);
     reasons
         .extend(served.map(|service| format!("no other member has a usable server for service {service}")));
+    if let Some(service) = &status.awaited_server {
+        reasons.push(format!("this member's server for service {service} is not in use yet"));
+    }
     reasons.extend(replication_risks(status, local));
     reasons
 }

@@ -124,7 +124,7 @@ pub struct BackendCheck {
     /// cut off or paused.
     pub(crate) passing_since: Option<Instant>,
     /// The start of the last failed check, if any.
-    pub(crate) last_failure_at: Option<Instant>,
+    pub last_failure_at: Option<Instant>,
     /// The end of the first failed check since the last success. `None` while checks succeed.
     pub failing_since: Option<Instant>,
     /// The latest check failed without a reply from the backend.

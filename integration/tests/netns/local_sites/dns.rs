@@ -172,3 +172,31 @@ fn clients_leave_a_failed_site_and_stay_when_one_member_fails() {
     recipe.switch_off(7 - holder);
     recipe.assert_clients_move_to_berlin("loss of power");
 }
+
+#[test]
+fn rolling_restart_leaves_the_health_service_a_usable_server() {
+    let mut recipe = Recipe::start();
+    recipe.until_both_serve();
+    let daemons = &mut recipe.sites.daemons;
+    let failures = |daemons: &Daemons| {
+        let events = daemons.ask(1, "/v1/events?limit=1000");
+        let events = events["events"].as_array().expect("the events").iter();
+        let failures = events.filter(|event| event["code"] == "service_fails_open");
+        failures.filter_map(|event| event["at_ms"].as_u64()).collect::<BTreeSet<u64>>()
+    };
+    // The servers of a new service may all fail their first checks.
+    let earlier = failures(daemons);
+    for id in 3..=4 {
+        daemons.member_mut(id).leave().expect("SIGTERM");
+        eventually("the member has left", || daemons.has_left(id));
+        daemons.spawn(id);
+        daemons.run_ok(id, &["wait", "--safe", "--timeout", "1m"]);
+
+        let services = daemons.ask(7 - id, "/v1/services");
+        let mut services = services["services"].as_array().expect("the services").iter();
+        let service = services.find(|service| service["name"] == "health-paris").expect("the service");
+        let servers = service["backends"].as_array().expect("the servers").iter();
+        assert_eq!(servers.filter(|server| server["health"] == "healthy").count(), 2, "{service}");
+    }
+    assert!(failures(daemons).is_subset(&earlier), "the health service has failed open");
+}

@@ -118,6 +118,14 @@ impl Backends {
         self.report.findings(now, self.verdicts.findings(now), names);
     }
 
+    /// Begins to report the problems of the services on the members. Only the first call has an effect.
+    pub(super) fn handle_joined(&mut self, now: Instant, services: &[ServiceSpec], overrides: &Overrides) {
+        if !self.report.has_joined {
+            self.report.has_joined = true;
+            self.report.services(now, services, self.health(), self.health(), overrides);
+        }
+    }
+
     /// Does the part of [`Self::reload_checks`] that can fail. It changes no check.
     pub(super) fn prepare_checks(&mut self, services: &EffectiveServices) -> Result<(), HealthError> {
         if self.verdicts.checks().are_needed_for(services) {

@@ -25,6 +25,7 @@ use phalanx_status::named;
 use phalanx_verdicts::{BackendCheck, Checks, Health, HealthTable, Report};
 
 use crate::daemon::policy::backends::server_roles::Roles;
+use crate::daemon::policy::backends::server_start::{ServerStart, UnprovenServer};
 use crate::daemon::reconcile::OfferedServers;
 
 /// How long the server of a failed member stays listed, which is as long as the member does.
@@ -42,6 +43,7 @@ pub(crate) struct MemberServers {
     peers: BTreeMap<MemberId, Peer>,
     /// The result of the last [`Self::update_from_offers`].
     reports: Vec<Report>,
+    start: ServerStart,
 }
 
 /// A peer that has servers.
@@ -77,6 +79,7 @@ impl MemberServers {
             cookie,
             peers: BTreeMap::new(),
             reports: Vec::new(),
+            start: ServerStart::default(),
         };
         servers.prepare_host(file, services, &View::default());
         Ok(servers)
@@ -188,6 +191,31 @@ impl MemberServers {
             })
         };
         on_members(services).filter_map(describe).collect()
+    }
+
+    /// Returns the name of a service whose own server has yet to pass its check after this member's start.
+    pub(super) fn awaited_server(
+        &mut self,
+        now: Instant,
+        local: MemberId,
+        services: &[ServiceSpec],
+        checks: &Checks,
+        is_ready: impl FnOnce() -> bool,
+    ) -> Option<String> {
+        if self.start.is_over(now) {
+            return None;
+        }
+        let mut unproven = Vec::new();
+        for (service, _) in on_members(services).filter(|(service, _)| !service.is_primary_only()) {
+            let server = service.server_of(local).filter(|server| server.effective_weight() > 0);
+            let check =
+                server.and_then(|server| checks.own_result(service.key(), service.backend_id(server)));
+            if let Some(check) = check.filter(|check| check.health() != Health::Healthy) {
+                let failed_at = check.last_failure_at.filter(|_| check.failing_since.is_some());
+                unproven.push(UnprovenServer { service: &service.name, failed_at });
+            }
+        }
+        self.start.update(now, is_ready(), &unproven).map(str::to_owned)
     }
 
     /// Updates `offered_servers` from the view and the offers. Returns the health of the servers, if it has changed.

@@ -19,6 +19,8 @@ pub(super) struct Report {
     findings_reporter: Reporter,
     /// The events of hosts with many backends, which wait to be combined.
     waiting: Groups<(IpAddr, Outcome), Event>,
+    /// Until the member has joined, it lacks the other members' servers.
+    pub(super) has_joined: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,6 +37,7 @@ impl Report {
             reporter: problems.reporter(),
             findings_reporter: problems.reporter(),
             waiting: Groups::default(),
+            has_joined: false,
         }
     }
 
@@ -119,7 +122,7 @@ impl Report {
         overrides: &Overrides,
     ) {
         let mut conditions = Vec::new();
-        for spec in services {
+        for spec in services.iter().filter(|spec| self.has_joined || spec.on_members.is_none()) {
             let key = spec.key();
             let service = &spec.name;
             let about = |code| (code, phalanx_status::Subject::service(service));

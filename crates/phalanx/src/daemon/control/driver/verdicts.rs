@@ -89,5 +89,8 @@ impl ControlDriver {
             .collect();
         self.with_verdicts(now, |verdicts, context| verdicts.handle_timeout(context, paths));
         self.backends.handle_timeout(now, self.overrides.current());
+        if self.core.view().has_joined(self.state.file().member.id) {
+            self.backends.handle_joined(now, &self.state.effective().services, self.overrides.current());
+        }
     }
 }

@@ -2,12 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::{Duration, Instant};
 
 use phalanx_config::{AllDown, BackendSpec, ServiceSpec};
 use phalanx_flow::MemberId;
 use phalanx_verdicts::HealthTable;
 
 use crate::vip_offer::Member;
+
+/// A site keeps a route for this long after its last backend has become unhealthy, because a withdrawal resets the site's
+/// connections, and so does the return. The default check takes another 2 to 3 s to find the failure.
+const WITHDRAW_AFTER: Duration = Duration::from_secs(8);
 
 /// The peers that serve a VIP better than this member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -66,6 +71,26 @@ impl AnycastHealth {
         let why = "all of its backends fail their checks at this site, but another site has a healthy one";
         let better = BetterServed { peers: remote.clone(), needs_healthy_backend: true, why: why.to_owned() };
         self.failed.iter().map(move |vip| (*vip, better.clone()))
+    }
+}
+
+/// Keeps a short failure of a site's backends from withdrawing its routes.
+#[derive(Debug, Default)]
+pub struct WithdrawalDelay {
+    /// When each VIP last had a healthy backend, within [`WITHDRAW_AFTER`].
+    served_at: BTreeMap<IpAddr, Instant>,
+}
+
+impl WithdrawalDelay {
+    /// Removes the VIPs that have only just failed from [`AnycastHealth::failed`], unless a service asks for the withdrawal.
+    ///
+    /// A member that starts during the failure has never served the VIP, so it attracts no clients meanwhile.
+    pub fn apply(&mut self, now: Instant, services: &[ServiceSpec], vips: &mut AnycastHealth) {
+        self.served_at.extend(vips.served.iter().map(|vip| (*vip, now)));
+        self.served_at.retain(|_, at| now < *at + WITHDRAW_AFTER);
+        let withdrawing = services.iter().filter(|service| service.all_down == AllDown::Withdraw);
+        let at_once: BTreeSet<IpAddr> = withdrawing.map(|service| service.address).collect();
+        vips.failed.retain(|vip| at_once.contains(vip) || !self.served_at.contains_key(vip));
     }
 }
 
@@ -143,6 +168,32 @@ mod tests {
                 [is_served, has_failed],
                 "{backends}"
             );
+        }
+    }
+
+    #[test]
+    fn failure_withdraws_a_route_only_once_it_has_lasted() {
+        // In each second the VIP is served (`.`) or has failed (`x`), and its route is withdrawn (`w`) or not.
+        for (all_down, states, expected) in [
+            (AllDown::Use, ".xxxxx.xxxxx.", "............."),
+            (AllDown::Use, ".xxxxxxxxx.", "........ww."),
+            (AllDown::Refuse, ".xxxxxxxxx.", "........ww."),
+            (AllDown::Withdraw, ".xx.", ".ww."),
+            (AllDown::Use, "xx.x", "ww.."),
+        ] {
+            let services = [ServiceSpec { all_down, ..service(&[false]) }];
+            let mut delay = WithdrawalDelay::default();
+            let mut now = Instant::now();
+            let mut routes = String::new();
+            for state in states.chars() {
+                now += Duration::from_secs(1);
+                let mut vips = AnycastHealth::default();
+                let set = if state == 'x' { &mut vips.failed } else { &mut vips.served };
+                set.insert(services[0].address);
+                delay.apply(now, &services, &mut vips);
+                routes.push(if vips.failed.is_empty() { '.' } else { 'w' });
+            }
+            assert_eq!(routes, expected, "{all_down:?} {states}");
         }
     }
 

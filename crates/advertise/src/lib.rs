@@ -39,7 +39,7 @@ pub use address_check::{AddressCheck, AddressReport, ClusterFacts};
 pub use advertisements::{Advertisements, LanContact};
 pub use advertiser::{Advertiser, Fetch};
 pub use arp_budget::ArpBudget;
-pub use better_served::{AnycastHealth, BetterServed, without_local_backends};
+pub use better_served::{AnycastHealth, BetterServed, WithdrawalDelay, without_local_backends};
 pub use bgp_speaker::BgpSpeaker;
 pub use client_link::ClientLink;
 pub use cluster_probe::{ClusterProbe, Ping};

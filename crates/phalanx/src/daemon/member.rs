@@ -203,6 +203,7 @@ impl Member {
             reporter: problems.reporter(),
             problems: problems.clone(),
             withdrawal: Withdrawal::default(),
+            anycast_delay: phalanx_advertise::WithdrawalDelay::default(),
         };
         advertising.set_keys(keys);
         let _supervisor =

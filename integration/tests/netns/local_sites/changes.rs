@@ -39,8 +39,13 @@ fn anycast_site_withdraws_its_route_only_while_another_has_a_healthy_backend() {
         });
     };
     until_routed_by(&sites, &[1, 2, 3, 4]);
+    eventually("site b's backends are healthy", || {
+        [3, 4].iter().all(|id| sites.daemons.backend_status(*id, 0, 2)["health"] == "healthy")
+    });
+    let stopped = Instant::now();
     sites.servers.truncate(2);
     until_routed_by(&sites, &[1, 2]);
+    assert!(stopped.elapsed() >= Duration::from_secs(8), "a short failure would have withdrawn the route");
     sites.servers.clear();
     until_routed_by(&sites, &[1, 2, 3, 4]);
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_advertise::{
     Advertisements, Advertiser, AnycastHealth, BetterServed, BgpSpeaker, Hooks, L2Announcer, Routes,
-    Trackers, without_local_backends,
+    Trackers, WithdrawalDelay, without_local_backends,
 };
 use phalanx_config::{Config, OwnerSite};
 use phalanx_flow::MemberId;
@@ -38,6 +38,7 @@ pub(crate) struct Advertising {
     pub(crate) problems: Problems,
     pub(crate) reporter: Reporter,
     pub(crate) withdrawal: Withdrawal,
+    pub(crate) anycast_delay: WithdrawalDelay,
 }
 
 impl Advertising {
@@ -119,7 +120,8 @@ impl Advertising {
 
     /// Tells the advertiser which VIPs a peer serves better, so that this member leaves their routes to that peer.
     pub(super) fn compare_backends(
-        &self,
+        &mut self,
+        now: Instant,
         file: &Config,
         effective: &Effective,
         health: &HealthTable,
@@ -145,9 +147,10 @@ impl Advertising {
                 format!("this member reaches no {lost} of one of its services, but another member does");
             vips.entry(vip).or_insert(BetterServed { why, ..BetterServed::default() }).peers.insert(peer);
         }
-        // Third, another site's offer has a healthy backend for the VIP, and this site has none.
+        // Third, another site's offer has a healthy backend for the VIP, and this site has had none for some time.
         if file.has_local_sites() {
-            let anycast = AnycastHealth::new(&effective.services, health);
+            let mut anycast = AnycastHealth::new(&effective.services, health);
+            self.anycast_delay.apply(now, &effective.services, &mut anycast);
             let remote = view.remote().map(|member| member.id).collect();
             for (vip, better) in anycast.better_served(&remote) {
                 vips.entry(vip).or_insert(better);

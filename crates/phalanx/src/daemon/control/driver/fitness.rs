@@ -21,6 +21,7 @@ impl ControlDriver {
         self.with_verdicts(now, |verdicts, context| verdicts.handle_fitness(context, &verdict));
         self.state.inputs.own.is_demoted = self.reachability.is_demoted();
         self.advertising.compare_backends(
+            now,
             self.state.file(),
             self.state.effective(),
             self.backends.health(),

@@ -18,6 +18,9 @@ pub(super) enum CheckFailure {
     /// The health check timed out because its packets could not be sent.
     #[error("cannot send to the backend: {0}")]
     Unsent(SendError),
+    /// A check that expects no reply has got none, and the backend's host is not there.
+    #[error("the host does not answer ARP or NDP")]
+    HostSilent,
     /// This host lacks a resource to run the check, so the result says nothing about the backend.
     #[error("check could not run: {0}")]
     Local(String),
@@ -109,7 +112,11 @@ impl CheckFailure {
     /// Returns true if the backend replied and the reply failed the check.
     pub(super) fn is_negative_reply(&self) -> bool {
         match self {
-            Self::Timeout(_) | Self::ScriptTimeout(..) | Self::Unsent(_) | Self::Local(_) => false,
+            Self::Timeout(_)
+            | Self::ScriptTimeout(..)
+            | Self::Unsent(_)
+            | Self::HostSilent
+            | Self::Local(_) => false,
             Self::Connect(error) => {
                 matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset)
             }
@@ -141,6 +148,7 @@ impl CheckFailure {
             // rustls reports protocol errors and alerts as invalid data.
             Self::Tls(error) => error.kind() != io::ErrorKind::InvalidData,
             Self::Unsent(_)
+            | Self::HostSilent
             | Self::Local(_)
             | Self::Status { .. }
             | Self::NoReply

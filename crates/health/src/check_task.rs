@@ -225,8 +225,13 @@ impl<N: Network> Task<N> {
             }
             HealthKind::Udp(exchange) => {
                 let result = within(*timeout, udp::check(exchange, &*self.network)).await.map_err(explained);
-                let result =
-                    if exchange.expect.is_some() { result } else { silence.judge(Instant::now(), result) };
+                let result = match result {
+                    _ if exchange.expect.is_some() => result,
+                    Err(CheckFailure::Timeout(_)) if self.network.is_host_silent() => {
+                        Err(CheckFailure::HostSilent)
+                    }
+                    _ => silence.judge(Instant::now(), result),
+                };
                 return Some((result, None));
             }
             HealthKind::Script { command, run_as } => {

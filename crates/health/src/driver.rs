@@ -155,6 +155,7 @@ impl HealthDriver {
                         *lock(&last_error) = sender.send_probe(backend, packet).err()
                     }),
                     member: self.address,
+                    sender: Arc::clone(&self.sender),
                     key: Arc::clone(key),
                 };
                 thread.runtime.spawn(self.task(key, network, &subscribers, send_error).run(first_within))

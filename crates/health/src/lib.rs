@@ -65,6 +65,10 @@ pub trait ProbeSender: Send + Sync + 'static {
     /// Sends `ip_packet`, a complete IPv4 or IPv6 packet from this member to a VIP, to `backend` in the frame or tunnel
     /// of its method. Must not block.
     fn send_probe(&self, backend: BackendId, ip_packet: &[u8]) -> Result<(), SendError>;
+
+    /// Returns true if `backend` is on a link of this host, and has stopped answering ARP or NDP. Packets then still go to its
+    /// last MAC address, so sending them does not fail.
+    fn is_host_silent(&self, backend: BackendId) -> bool;
 }
 
 /// Locks a mutex and ignores poisoning. The guarded data is valid after every statement, so a panic cannot corrupt it.

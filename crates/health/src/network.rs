@@ -12,6 +12,7 @@ use phalanx_verdicts::OwnAddress;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
+use super::ProbeSender;
 use super::check_failure::CheckFailure;
 use super::connection::Connection;
 use super::datagram;
@@ -39,6 +40,9 @@ pub(crate) trait Network: Send + Sync + 'static {
         is_reply: impl Fn(&[u8]) -> bool + Send,
     ) -> impl Future<Output = Result<Vec<u8>, CheckFailure>> + Send;
 
+    /// Returns true if the backend's host has stopped answering ARP or NDP, and no error would tell the check so.
+    fn is_host_silent(&self) -> bool;
+
     /// Connects to the backend's own address.
     fn probe_own_address(&self) -> impl Future<Output = OwnAddress> + Send;
 
@@ -51,6 +55,7 @@ pub(crate) struct ForwardingPath {
     pub(crate) ports: Arc<Ports>,
     pub(crate) transmit: Transmit,
     pub(crate) member: IpAddr,
+    pub(crate) sender: Arc<dyn ProbeSender>,
     pub(crate) key: Arc<CheckKey>,
 }
 
@@ -81,6 +86,10 @@ impl Network for ForwardingPath {
             .map_err(CheckFailure::of_connect)?;
         port.accept_other_sources(backend.ip());
         datagram::exchange(&port, socket, &self.transmit, request, is_reply).await
+    }
+
+    fn is_host_silent(&self) -> bool {
+        self.sender.is_host_silent(self.key.backend)
     }
 
     async fn probe_own_address(&self) -> OwnAddress {
@@ -119,6 +128,11 @@ impl Network for KernelPath {
         is_reply: impl Fn(&[u8]) -> bool + Send,
     ) -> Result<Vec<u8>, CheckFailure> {
         datagram::exchange_by_socket(self.0.socket, request, is_reply).await
+    }
+
+    /// The kernel reports a silent host as an ICMP error.
+    fn is_host_silent(&self) -> bool {
+        false
     }
 
     async fn probe_own_address(&self) -> OwnAddress {

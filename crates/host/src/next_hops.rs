@@ -80,6 +80,18 @@ struct Published {
     l2_peers: Option<BTreeSet<[u8; 6]>>,
 }
 
+/// The members and backends on this host's links that do not answer ARP or NDP.
+#[derive(Debug)]
+pub struct SilentHosts(Arc<Mutex<Published>>);
+
+impl SilentHosts {
+    /// Returns true if the host with this address is silent. One behind a silent router is not.
+    pub fn contains(&self, address: IpAddr) -> bool {
+        let is_silent = |one: &Unreachable| one.address == address && matches!(one.why, Obstacle::NoReply(_));
+        lock(&self.0).unreachable.iter().any(is_silent)
+    }
+}
+
 /// Returns the value of [`phalanx_forwarder::NextHops::local_addresses`].
 pub(crate) fn local_addresses(netlink: &mut Netlink) -> phalanx_netlink::Result<Vec<IpAddr>> {
     let addresses: BTreeSet<IpAddr> = netlink.addresses()?.iter().map(|own| own.address).collect();
@@ -219,6 +231,11 @@ impl NextHopDriver {
     /// next hop is still in use.
     pub fn unreachable(&self) -> BTreeSet<Unreachable> {
         lock(&self.published).unreachable.clone()
+    }
+
+    /// Returns the handle that tells which hosts have stopped answering ARP or NDP.
+    pub fn silent_hosts(&self) -> SilentHosts {
+        SilentHosts(Arc::clone(&self.published))
     }
 
     /// The MAC addresses of the present and former members, if this host is an L2 backend.

@@ -49,6 +49,10 @@ struct Link {
 }
 
 impl ProbeSender for Link {
+    fn is_host_silent(&self, _: BackendId) -> bool {
+        false
+    }
+
     fn send_probe(&self, backend: BackendId, ip_packet: &[u8]) -> Result<(), SendError> {
         self.syns.fetch_add(u64::from(ip_packet[33] == SYN), Ordering::Relaxed);
         if backend.ip() == self.backend {

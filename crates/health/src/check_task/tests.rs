@@ -25,6 +25,7 @@ struct Mock {
     /// `None` if the checks cannot be hidden from the firewall.
     hidden_at: Option<OnceLock<std::time::Instant>>,
     connections: Mutex<u64>,
+    is_host_silent: AtomicBool,
 }
 
 impl Network for Mock {
@@ -45,6 +46,10 @@ impl Network for Mock {
         std::future::pending().await
     }
 
+    fn is_host_silent(&self) -> bool {
+        self.is_host_silent.load(Ordering::Relaxed)
+    }
+
     async fn probe_own_address(&self) -> OwnAddress {
         self.own_address
     }
@@ -61,6 +66,7 @@ fn mock(vip: Vip) -> Mock {
         connected_at: Mutex::default(),
         hidden_at: Some(OnceLock::new()),
         connections: Mutex::default(),
+        is_host_silent: AtomicBool::new(false),
     }
 }
 
@@ -167,6 +173,19 @@ async fn each_change_is_reported_with_its_reason_and_time() {
     assert!(running.change().await.after == Health::Healthy);
     let status = running.status.get();
     assert_eq!((status.down_since, status.reason()), (None, None));
+}
+
+#[tokio::test]
+async fn silence_passes_a_udp_check_only_while_the_host_answers_arp() {
+    let mut running = Running::start(mock(Vip::Silent), HealthKind::Udp(phalanx_config::Exchange::default()));
+    assert_eq!(running.change().await.after, Health::Healthy);
+
+    running.network.is_host_silent.store(true, Ordering::Relaxed);
+    let change = running.change().await;
+    assert!(change.after == Health::Unhealthy && change.reason.contains("ARP"), "{change:?}");
+
+    running.network.is_host_silent.store(false, Ordering::Relaxed);
+    assert_eq!(running.change().await.after, Health::Healthy);
 }
 
 #[tokio::test]

@@ -14,6 +14,10 @@ impl ProbeSender for Nowhere {
     fn send_probe(&self, _: BackendId, _: &[u8]) -> Result<(), phalanx_forwarder::SendError> {
         panic!("no probe should be sent");
     }
+
+    fn is_host_silent(&self, _: BackendId) -> bool {
+        false
+    }
 }
 
 /// Starts a driver without checks. The tests never yield to the runtime, so no check runs.

@@ -111,7 +111,7 @@ impl Member {
         membership.relay_over(&peers);
         let cookie = keys.cookies().next().unwrap_or_default();
         let servers = MemberServers::start(file, &effective.services, &problems, cookie)?;
-        let probes = Arc::new(Probes(Arc::clone(forwarder)));
+        let probes = Arc::new(Probes { forwarder: Arc::clone(forwarder), silent: next_hops.silent_hosts() });
         let checks = HealthDriver::new(file.member.address, probes, senders.health, &problems);
         let backends = Backends::start(file, &effective.services, checks, &problems)?;
         let core = self.core(planner);
@@ -349,12 +349,19 @@ impl Member {
 }
 
 /// Sends health check packets through the forwarder, on the same path as client traffic.
-struct Probes(Arc<dyn Forwarder>);
+struct Probes {
+    forwarder: Arc<dyn Forwarder>,
+    silent: phalanx_host::SilentHosts,
+}
 
 impl ProbeSender for Probes {
     fn send_probe(&self, backend: BackendId, ip_packet: &[u8]) -> Result<(), SendError> {
-        self.0
+        self.forwarder
             .send_probe(&backend, ip_packet)
             .inspect_err(|error| tracing::debug!(backend = %crate::logging::backend_field(&backend), %error, "cannot send health check"))
+    }
+
+    fn is_host_silent(&self, backend: BackendId) -> bool {
+        self.silent.contains(backend.ip())
     }
 }

@@ -5,6 +5,7 @@ pub(crate) mod connections;
 mod databases;
 mod failures;
 mod kinds;
+mod one_way;
 mod patroni;
 mod postgresql;
 mod protocols;

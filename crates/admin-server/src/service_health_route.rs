@@ -20,7 +20,8 @@ pub(crate) const PATH: &str = "/healthz/services/{name}";
 /// Reports whether clients of a service should be sent to this member's site.
 ///
 /// That is so while the member is ready, its site is undrained and has the service, and a backend of that site is healthy
-/// and undrained. Backends without `site` count, and spares do not. Since version 0.8.
+/// and undrained. Backends without `site` count, and spares do not. It is not so while the handshakes of the
+/// site's clients fail. Since version 0.8.
 #[utoipa::path(
     get,
     tag = "member",

@@ -4,6 +4,7 @@
 //! which passes this host's firewall if the server is here. The backend's SYN-ACK takes the path of all replies, and marks
 //! the record as answered.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::Range;
 use std::time::Duration;
@@ -16,8 +17,8 @@ use phalanx_flow::entry::SITES;
 use phalanx_flow::key::TCP;
 use phalanx_flow::packet::tcp_flags;
 use phalanx_flow::{FlowFlags, FlowKey, FlowState, Method, Record, flow_hash};
-use phalanx_forwarder::Forwarder;
 use phalanx_forwarder::rewrite::bare_packet;
+use phalanx_forwarder::{Forwarder, ServiceKey};
 use phalanx_netlink::{Lookup, RoutedSender};
 
 use crate::Facts;
@@ -55,8 +56,37 @@ pub(crate) fn check(facts: &Facts, forwarder: &dyn Forwarder, findings: &mut Fin
     if !facts.owns_flows {
         return Ok(());
     }
-    let (mut routes, mut targets) = (Routes::open()?, Vec::new());
-    for (service, backend) in facts.backends().filter(|(service, _)| service.method == Method::Snat) {
+    let backends = facts.backends().filter(|(service, _)| service.method == Method::Snat);
+    let results = probe_all(backends, forwarder)?;
+    for of_backend in results.chunk_by(|(one, _), (next, _)| std::ptr::eq(one.backend, next.backend)) {
+        report(of_backend, findings);
+    }
+    Ok(())
+}
+
+/// Probes these backends with source NAT, and returns the services of which none has answered any source address. A service
+/// that could not be probed is left out. The member must own flows. Blocks for up to 5 s.
+pub fn silent_prefixes<'a>(
+    backends: impl Iterator<Item = (&'a ServiceSpec, &'a BackendSpec)>,
+    forwarder: &'a dyn Forwarder,
+) -> anyhow::Result<BTreeSet<ServiceKey>> {
+    let results = probe_all(backends, forwarder)?;
+    let probed = results.iter().filter(|(target, is_done)| *is_done && !target.sent.is_empty());
+    let mut silent: BTreeSet<ServiceKey> = probed.map(|(target, _)| target.service.key()).collect();
+    for (target, _) in results.iter().filter(|(target, _)| target.is_answered) {
+        silent.remove(&target.service.key());
+    }
+    Ok(silent)
+}
+
+/// Probes each source address on each backend. Each target is returned with whether it was probed to the end.
+fn probe_all<'a>(
+    backends: impl Iterator<Item = (&'a ServiceSpec, &'a BackendSpec)>,
+    forwarder: &'a dyn Forwarder,
+) -> anyhow::Result<Vec<(Target<'a>, bool)>> {
+    let mut routes = Routes::open()?;
+    let mut targets = Vec::new();
+    for (service, backend) in backends {
         let client = routes.netlink.lookup(&Lookup::to(backend.address)).ok().and_then(|hop| hop.source);
         let target =
             |source| Target { service, backend, source, client, sent: Vec::new(), is_answered: false };
@@ -71,15 +101,11 @@ pub(crate) fn check(facts: &Facts, forwarder: &dyn Forwarder, findings: &mut Fin
         let _ = sender.send(&bare_packet(&reset));
         forwarder.remove(&record.key, record.created_at, Duration::ZERO);
     }
-    let results: Vec<_> = syns.targets.iter().zip(has_result).collect();
-    for of_backend in results.chunk_by(|(one, _), (next, _)| std::ptr::eq(one.backend, next.backend)) {
-        report(of_backend, findings);
-    }
-    Ok(())
+    Ok(syns.targets.into_iter().zip(has_result).collect())
 }
 
 /// Adds the finding of one backend. Each of its targets has whether it was probed to the end.
-fn report(results: &[(&Target<'_>, bool)], findings: &mut Findings) {
+fn report(results: &[(Target<'_>, bool)], findings: &mut Findings) {
     let Target { service, backend, .. } = results[0].0;
     let (subject, prefix) =
         (Subject::backend(&service.name, backend.key()), service.source.unwrap_or_default());

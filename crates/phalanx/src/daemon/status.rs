@@ -12,7 +12,7 @@ use phalanx_admin::{
     EventQuery, Events, Explain, FlowQuery, Freshness, Health, Members, Overview, Refusal, Reload,
     ReloadTrigger, ServiceHealth, Services, TopClients, TopQuery,
 };
-use phalanx_config::Config;
+use phalanx_config::{Config, ServiceSpec};
 use phalanx_services::CatalogHandle;
 use phalanx_status::lock;
 use tokio::sync::oneshot;
@@ -46,6 +46,7 @@ mod problems;
 mod rebalance;
 mod services;
 mod shared_query;
+mod site_clients;
 mod sites;
 mod takeover;
 mod traffic;
@@ -67,6 +68,7 @@ pub(super) struct Queries {
     pub(super) doctor: Arc<doctor::Doctor>,
     pub(super) rebalancer: Arc<rebalance::Rebalancer>,
     pub(super) sites: Arc<sites::SiteList>,
+    site_clients: Arc<site_clients::SiteClients>,
     traffic: Arc<traffic::Sampler>,
 }
 
@@ -91,6 +93,11 @@ impl Queries {
             problems: Arc::new(problems::ProblemList::new(Arc::clone(&member), Arc::clone(&sites))),
             incidents: Arc::new(Incidents::new(Arc::clone(&counter), Arc::clone(&sites))),
             doctor: Arc::new(doctor::Doctor::new(Arc::clone(&member), file)),
+            site_clients: site_clients::SiteClients::spawn(
+                Arc::clone(&member),
+                Arc::clone(&handshakes),
+                file.member.site.clone(),
+            ),
             rebalancer: Arc::new(rebalance::Rebalancer { member }),
             counter,
             handshakes,
@@ -242,12 +249,17 @@ impl AdminSource for Source {
 
     fn service_health(&self, name: &str, backends: BackendCondition) -> Option<ServiceHealth> {
         let status = self.member.shared.status.load();
+        let service = status.services.iter().find(|service| service.name == name).map(ServiceSpec::key);
+        if let Some(service) = service {
+            self.queries.site_clients.handle_poll(service);
+        }
         let state = SiteState {
             site: &self.site,
             is_ready: self.member.shared.readiness.current().obstacles.is_empty(),
             is_drained: status.overrides.is_site_drained(Instant::now(), &self.site),
             services: &status.all_sites.services,
             health: &status.health,
+            clients_fail: service.is_some_and(|service| self.queries.site_clients.is_failing(service)),
         };
         state.service_health(name, backends)
     }

@@ -3,7 +3,7 @@ use phalanx_status::history::event;
 
 use super::site_reach::backends_at_two_sites;
 use super::*;
-use crate::sites::service_health::SiteState;
+use crate::sites::service_health::{Clients, SiteState, judge_clients};
 use crate::sites::site_events::{mark_explained, outages};
 
 #[test]
@@ -24,11 +24,51 @@ fn site_serves_while_a_regular_backend_of_its_own_is_healthy_and_undrained() {
             is_drained,
             services: &cluster.effective.services,
             health: &cluster.health,
+            clients_fail: false,
         };
         let serving = [BackendCondition::Required, BackendCondition::Ignored]
             .map(|condition| state.service_health(&cluster.service().name, condition).unwrap().serving);
         assert_eq!(serving, expected, "{backends} at {sites:?}");
         assert_eq!(state.service_health("other", BackendCondition::Ignored).is_none(), is_ready);
+
+        let state = SiteState { clients_fail: true, ..state };
+        let serving = [BackendCondition::Required, BackendCondition::Ignored]
+            .map(|condition| state.service_health(&cluster.service().name, condition).unwrap().serving);
+        assert_eq!(serving, [false, expected[1]], "{backends} at {sites:?}, whose clients fail");
+    }
+}
+
+#[test]
+fn clients_of_a_site_fail_only_if_none_of_its_backends_serves_them() {
+    use Clients::{Failing, FailingIfPrefixIsSilent, NotFailing};
+    const WORKS: (u64, usize) = (10, 0);
+    const FAILS: (u64, usize) = (0, 10);
+    const IDLE: (u64, usize) = (0, 0);
+    // The first two backends are at site a.
+    for (backends, method, counts, was_failing, expected) in [
+        ("...", Method::Snat, [WORKS; 3], false, NotFailing),
+        ("...", Method::Snat, [IDLE; 3], false, NotFailing),
+        ("...", Method::Snat, [FAILS, FAILS, IDLE], false, Failing),
+        ("...", Method::Gue, [FAILS, FAILS, WORKS], false, Failing),
+        ("...", Method::Snat, [FAILS, WORKS, IDLE], false, NotFailing),
+        ("...", Method::Snat, [WORKS, WORKS, FAILS], false, NotFailing),
+        (".x.", Method::Snat, [FAILS, IDLE, WORKS], false, Failing),
+        ("...", Method::Snat, [IDLE; 3], true, FailingIfPrefixIsSilent),
+        ("...", Method::Snat, [IDLE, IDLE, WORKS], true, FailingIfPrefixIsSilent),
+        ("...", Method::Snat, [(10, 1), (10, 1), IDLE], true, FailingIfPrefixIsSilent),
+        ("...", Method::Snat, [WORKS, IDLE, IDLE], true, NotFailing),
+        ("...", Method::Gue, [IDLE; 3], true, NotFailing),
+        ("xx.", Method::Snat, [FAILS, FAILS, IDLE], true, NotFailing),
+    ] {
+        let cluster = Cluster::with(backends, ".", |service| {
+            service.method = method;
+            for (backend, site) in service.backends.iter_mut().zip(["a", "a", "b"]) {
+                site.clone_into(&mut backend.site);
+            }
+        });
+        let evidence = evidence(cluster.service(), counts);
+        let clients = judge_clients("a", cluster.service(), &cluster.health, &evidence, was_failing);
+        assert_eq!(clients, expected, "{backends} {method:?} {counts:?} {was_failing}");
     }
 }
 
@@ -37,8 +77,14 @@ fn backend_without_a_site_serves_every_site_unless_it_is_a_spare() {
     for spare in [false, true] {
         let cluster = Cluster::with("x.", ".", |service| service.backends[1].spare = spare);
         let services = &cluster.effective.services;
-        let state =
-            SiteState { site: "a", is_ready: true, is_drained: false, services, health: &cluster.health };
+        let state = SiteState {
+            site: "a",
+            is_ready: true,
+            is_drained: false,
+            services,
+            health: &cluster.health,
+            clients_fail: false,
+        };
         assert_eq!(
             state.service_health(&services[0].name, BackendCondition::Required).unwrap().serving,
             !spare

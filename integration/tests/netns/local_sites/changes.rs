@@ -1,5 +1,7 @@
 //! A change, a failure or a new name stays at its site.
 
+use phalanx_integration::within;
+
 use super::*;
 
 #[test]
@@ -74,4 +76,41 @@ fn site_is_renamed_without_disturbing_the_other() {
     assert_answered(&pool, 'a');
     eventually("no problem names a site", || !sites.problems(1).contains("site_unreachable"));
     assert_eq!(sites.daemons.ask(1, "/v1/members")["sites"].as_array().map(Vec::len), Some(2));
+}
+
+#[test]
+fn site_whose_servers_drop_the_source_prefix_sends_pollers_away_until_they_admit_it() {
+    let sites = Sites::start();
+    sites.apply(1, &(web_a() + &web_b()));
+    let status = |id: u32, query: &str| {
+        sites.daemons.get(id, &format!("/healthz/services/{query}")).expect("a reply").0
+    };
+    eventually("both sites serve", || {
+        status(1, "web-a") == 200 && status(3, "web-b") == 200 && status(4, "web-b") == 200
+    });
+
+    let rules =
+        "table ip prefix { chain c { type filter hook input priority 0; ip saddr 10.2.0.224/29 drop; }; }";
+    for backend in &sites.backends[2..] {
+        nft(&backend.netns, rules);
+    }
+    let client = sites.client(2);
+    eventually("both members of site b send pollers away", || {
+        assert_eq!(status(1, "web-a"), 200);
+        assert!(client.connect(VIP_B.parse().expect("a socket"), Duration::from_millis(1500)).is_err());
+        status(3, "web-b") == 503 && status(4, "web-b") == 503
+    });
+    assert_eq!(status(3, "web-b?backends=ignore"), 200);
+
+    // The clients have left, so their failures drop out of the evidence after 48 s.
+    let left = Instant::now();
+    within(Duration::from_secs(90), Duration::from_secs(1), "the evidence is gone", || {
+        assert_eq!([status(3, "web-b"), status(4, "web-b")], [503; 2]);
+        left.elapsed() > Duration::from_secs(60)
+    });
+
+    for backend in &sites.backends[2..] {
+        nft(&backend.netns, "delete table ip prefix");
+    }
+    eventually("site b serves again", || status(3, "web-b") == 200 && status(4, "web-b") == 200);
 }

@@ -91,6 +91,11 @@ codes! {
     BackendHandshakesFail = "backend_handshakes_fail" Critical clear_after 15
         "Some or all handshakes with one backend do not complete, while those with others do"
         "Drain the backend, and compare it with one that works, starting from the likely causes that the problem names";
+    /// Members report it only if a `dns` check, or a `udp` check with an expected reply, passes on the backends' own port.
+    /// See [NAT](../set-up/nat.md#set-it-up).
+    ServiceRepliesMissing = "service_replies_missing" Critical clear_after 10
+        "Clients' datagrams reach a UDP service with NAT, but no reply passes a member"
+        "Route the backends' replies through the service's `gateway`, and let the servers admit the clients";
     /// It has [`on_recovery = "manual"`](../operate/failed-backends.md#databases).
     BackendStaysDrained = "backend_stays_drained" Warning
         "A backend has failed, and stays drained although it may have recovered"

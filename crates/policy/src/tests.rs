@@ -30,6 +30,7 @@ use crate::sites::site_return::{SiteReturn, WAIT_LIMIT};
 use crate::status_problems::{FailedBackend, Snapshot, conditions};
 
 mod host_drains;
+mod missing_replies;
 mod site_displays;
 mod site_reach;
 

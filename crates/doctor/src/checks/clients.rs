@@ -15,7 +15,9 @@ use crate::{Facts, Peer, Quic};
 pub(crate) const NAME: &str = "clients";
 
 pub(crate) fn check(facts: &Facts, findings: &mut Findings) -> anyhow::Result<()> {
-    facts.problems(&[Code::ClientsUnreachable]).for_each(|problem| findings.fail_by(problem));
+    facts
+        .problems(&[Code::ClientsUnreachable, Code::ServiceRepliesMissing])
+        .for_each(|problem| findings.fail_by(problem));
     if findings.has_failed() {
         return Ok(());
     }

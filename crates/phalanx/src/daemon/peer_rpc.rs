@@ -126,6 +126,8 @@ requests! {
     Sites() -> Json<Vec<phalanx_admin::SiteStatus>>;
     /// Withdraws the sender's votes against these backends, which it may be about to use. Since version 0.9.
     WithdrawVotes(Vec<ServiceBackend>) -> bool;
+    /// Asks how long ago the receiver last forwarded a reply of each of these UDP services with NAT. Since version 0.9.
+    ReplyAges(std::collections::BTreeSet<ServiceKey>) -> Vec<(ServiceKey, Duration)>;
 }
 
 /// Decodes a request as [`Incoming::decode`] does, and encodes it again. Only the fuzzer `peer_request` calls this.

@@ -38,6 +38,7 @@ mod incidents;
 mod member_handle;
 mod members;
 mod metrics;
+mod missing_replies;
 mod other_sites;
 mod overrides;
 mod overview;
@@ -63,6 +64,7 @@ pub(super) struct Queries {
     pub(super) counter: Arc<cluster_totals::Counter>,
     pub(super) connections: Arc<connections::ConnectionList>,
     pub(super) handshakes: Arc<handshakes::HandshakeCounter>,
+    pub(super) missing_replies: Arc<missing_replies::MissingReplies>,
     pub(super) problems: Arc<problems::ProblemList>,
     pub(super) incidents: Arc<Incidents>,
     pub(super) doctor: Arc<doctor::Doctor>,
@@ -90,6 +92,10 @@ impl Queries {
         let sites = sites::SiteList::spawn(Arc::clone(&member), file.cluster.sites.clone());
         Self {
             connections: Arc::new(connections::ConnectionList::start(Arc::clone(&member))),
+            missing_replies: missing_replies::MissingReplies::spawn(
+                Arc::clone(&member),
+                Arc::clone(&traffic),
+            ),
             problems: Arc::new(problems::ProblemList::new(Arc::clone(&member), Arc::clone(&sites))),
             incidents: Arc::new(Incidents::new(Arc::clone(&counter), Arc::clone(&sites))),
             doctor: Arc::new(doctor::Doctor::new(Arc::clone(&member), file)),

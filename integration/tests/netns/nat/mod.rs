@@ -6,6 +6,7 @@ mod failover;
 mod gateway;
 mod host_setup;
 mod host_traffic;
+mod missing_replies;
 mod pgbench;
 mod server_replies;
 mod shared_hosts;

@@ -130,6 +130,11 @@ impl Meter {
         rates.collect()
     }
 
+    /// Returns the latest sample of the totals.
+    pub(super) fn latest(&self) -> Option<Arc<Totals>> {
+        lock(&self.0).readings.back().map(|(_, totals)| Arc::clone(totals))
+    }
+
     /// Returns the total rates over the last minutes.
     pub(super) fn history(&self) -> Vec<WireRates> {
         lock(&self.0).trend.history()

@@ -12,7 +12,7 @@ area_options=()
 step_install() {
     install_packages bind9-dnsutils bird2 build-essential conntrack curl etcd-server frr gobgpd haproxy iperf3 iproute2 \
         iputils-ping jq keepalived mariadb-server nftables nginx-light openssl patroni pdns-backend-bind pdns-server postgresql \
-        python3-etcd python3-grpcio python3-venv redis-server tftpd-hpa vsftpd wireguard-go wireguard-tools wrk
+        python3-etcd python3-grpcio python3-venv redis-server tftpd-hpa unbound vsftpd wireguard-go wireguard-tools wrk
     mkdir -p "$tools/bin"
     cd "$tools" || return
     # Installing the Prometheus package would start a server.

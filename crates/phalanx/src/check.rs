@@ -92,6 +92,7 @@ pub fn check(file: &Path, expected: Expected, show: Show) -> ExitCode {
         };
     }
     output_lines.extend(capacities(&shown, &config.services));
+    output_lines.extend(stateless_note(&shown, &config.services));
     if config.member.answer_arp {
         output_lines.extend(arp_note(&shown, config.member.arp_rate_limit, &config.services));
     }
@@ -120,6 +121,22 @@ fn capacities(file: &str, services: &[phalanx_config::ServiceSpec]) -> Vec<Strin
     const MAX_NOTES: usize = 20;
     let capacities = services.iter().filter_map(|service| service.describe_source_capacity());
     capacities.take(MAX_NOTES).map(|capacity| format!("{file}: note: {capacity}.")).collect()
+}
+
+/// Returns a line if a DNS service over UDP is not stateless, although its other settings would allow that.
+fn stateless_note(file: &str, services: &[phalanx_config::ServiceSpec]) -> Option<String> {
+    const DNS_PORT: u16 = 53;
+    let service = services.iter().find(|service| {
+        let is_dns =
+            service.protocol == phalanx_config::Protocol::Udp && service.ports() == (DNS_PORT..=DNS_PORT);
+        let needs_records =
+            service.logs_connections || service.slow_start.is_some() || service.affinity_timeout.is_some();
+        is_dns && !service.is_stateless && !needs_records
+    })?;
+    Some(format!(
+        "{file}: note: service {} keeps a record of each DNS query in the flow table; stateless = true avoids that.",
+        service.name
+    ))
 }
 
 /// Returns a line if the services have too many addresses for the default of `member.arp_rate_limit`.

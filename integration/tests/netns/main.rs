@@ -12,6 +12,7 @@ mod cluster;
 mod connection_list;
 mod decap;
 mod deployments;
+mod dns_recipe;
 mod doctor;
 mod each_change;
 mod environment;

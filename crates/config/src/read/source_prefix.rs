@@ -19,6 +19,10 @@ use crate::{Protocol, ServiceSpec};
 const FIELD: &str = "source";
 const TABLE: &str = "site_sources";
 
+const NEEDS_TCP: &str = "source NAT needs TCP, because only a handshake shows that a port is free";
+const UDP_METHODS: &str =
+    "use another method, such as \"l2\", and set the backends up for it; docs/set-up/dns.md has a recipe";
+
 /// Returns the prefix if the service has a valid one. All other fields of `service` have been read.
 pub(crate) fn read(
     section: &mut Section<'_, '_>,
@@ -28,7 +32,11 @@ pub(crate) fn read(
     let is_absent = section.skip(FIELD).or(section.skip(TABLE)).is_none();
     if is_absent && service.method == Method::Snat && service.on_members.is_none() {
         let example = if service.address.is_ipv4() { "\"10.0.2.224/28\"" } else { "\"2001:db8:2::e0/124\"" };
-        section.require(FIELD, example, prefix);
+        if service.protocol == Protocol::Udp {
+            section.conflict("method", format!("{NEEDS_TCP}: {UDP_METHODS}"));
+        } else {
+            section.require(FIELD, example, prefix);
+        }
     }
     let Some((field, At { value: prefixes, line })) = BySite::read(section, FIELD, TABLE, prefix) else {
         return BySite::NONE;
@@ -43,9 +51,7 @@ pub(crate) fn read(
 fn conflict(prefix: IpNet, service: &ServiceSpec, host: &HostChecks<'_>) -> Option<String> {
     let vip = service.address;
     let message = if service.protocol == Protocol::Udp {
-        "source NAT needs TCP, because only a handshake shows that a port is free: remove source, and use \
-         another method, such as \"nat\""
-            .to_owned()
+        format!("{NEEDS_TCP}: remove source, {UDP_METHODS}")
     } else if service.previous.is_some() {
         "source NAT cannot be combined with previous, because it resets connections that have no record: remove \
          source, and finish the takeover with another method first"

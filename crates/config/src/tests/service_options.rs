@@ -488,6 +488,7 @@ fn unusable_source_prefix_is_refused() {
         ("10.0.2.224/28", "10.0.2.16/29", "10.0.2.21, which is a backend"),
         ("10.0.2.224/28", "192.0.2.0/29", "the VIP of service s0"),
         ("backend =", "protocol = \"udp\"\nbackend =", "needs TCP"),
+        ("backend =", "protocol = \"udp\"\nbackend =", "docs/set-up/dns.md"),
         // The refusal depends on `source`, whatever the method.
         ("\"snat\"", "\"nat\"\nprotocol = \"udp\"", "remove source"),
         ("backend =", "previous = \"10.0.1.9\"\nbackend =", "previous"),
@@ -495,6 +496,8 @@ fn unusable_source_prefix_is_refused() {
     ] {
         assert_refused(&[&SNAT.replace(from, to)], "source", words);
     }
+    let udp = SNAT.replace("source = \"10.0.2.224/28\"", "protocol = \"udp\"");
+    assert_refused(&[&udp], "method", "docs/set-up/dns.md");
     assert_refused(
         &[SNAT, &format!("port = 81\n{}", SNAT.replace("224/28", "232/29"))],
         "source",

@@ -48,6 +48,7 @@ pub(super) fn check(file: &Path, text: &str, show: Show) -> ExitCode {
     let mut lines = first(excess.into_iter().chain(located.map(|warning| format!("{warning:#}"))));
     if show == Show::No {
         lines.extend(super::capacities(&shown, &services));
+        lines.extend(super::stateless_note(&shown, &services));
         lines.extend(super::arp_note(&shown, None, &services));
         let count = counted(services.len(), "service", "services");
         lines.push(format!("{shown}: OK: {count} for `phalanx apply`; this is no member's configuration"));

@@ -53,6 +53,21 @@ fn services_are_accepted_as_toml_and_json() {
 }
 
 #[test]
+fn stateless_is_suggested_only_for_dns_over_udp() {
+    for (port, lines, is_suggested) in [
+        ("53", "protocol = 'udp'", true),
+        ("53", "protocol = 'udp'\nstateless = true", false),
+        ("53", "protocol = 'udp'\nlog_connections = true", false),
+        ("53", "", false),
+        ("443", "protocol = 'udp'", false),
+    ] {
+        let output = check(&[], &format!("{}{lines}\n", WEB.replace("80", port)));
+        assert!(output.status.success(), "{output:?}");
+        assert_eq!(text(&output.stdout).contains("stateless = true"), is_suggested, "{port} {lines}");
+    }
+}
+
+#[test]
 fn errors_and_warnings_have_their_file_and_line() {
     assert_rejected(&check(&[], &WEB.replace("80", "99999")), "/dev/stdin:4: service.port");
     assert_rejected(&check(&[], &WEB.replace("\"web\"", "\"web")), "/dev/stdin: 1 error");

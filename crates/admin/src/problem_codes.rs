@@ -363,6 +363,10 @@ codes! {
     ReloadRefused = "reload_refused" Warning
         "A member has refused its configuration file, and could not restart with it"
         "Run `phalanx check`, correct the file, and reload";
+    /// Members read their file only at a start or a reload. With a ConfigMap, they report `kubernetes_restart_required` instead.
+    RestartRequired = "restart_required" Warning
+        "A member has reloaded a file with a changed setting that only a restart applies"
+        "Restart the members one at a time, or revert the setting and reload";
     /// See [lagging members](../operate/services.md#lagging-members).
     CatalogLags = "catalog_lags" Warning raise_after 5
         "A member does not have the latest applied services in force and on disk"

@@ -41,6 +41,8 @@ pub struct Snapshot<'a> {
     pub conflicts: Vec<String>,
     /// Why the latest reload was refused.
     pub reload_error: Option<String>,
+    /// The changed settings that the latest reload could not apply.
+    pub needs_restart: Vec<String>,
     /// When the admin API's certificate expires.
     pub certificate_expiry: Option<SystemTime>,
     /// The backends that fail their checks.
@@ -129,6 +131,17 @@ pub fn conditions(now: Instant, snapshot: Snapshot<'_>) -> Vec<Condition> {
             Code::ReloadRefused,
             Severity::Warning,
             "configuration file is not in force",
+            detail
+        ));
+    }
+    if !snapshot.needs_restart.is_empty() {
+        let settings = snapshot.needs_restart.join(", ");
+        let detail =
+            format!("this member's configuration file has changes that wait for a restart: {settings}");
+        found.push(condition!(
+            Code::RestartRequired,
+            Severity::Warning,
+            "configuration needs a restart",
             detail
         ));
     }

@@ -139,6 +139,7 @@ impl Cluster {
             lagging: Vec::new(),
             conflicts: Vec::new(),
             reload_error: None,
+            needs_restart: Vec::new(),
             certificate_expiry: None,
             failed: &[],
         }
@@ -185,6 +186,15 @@ fn assert_refused_unless_forced<T>(case: &str, reason: &str, act: impl Fn(bool) 
         Err(other) => panic!("{case}: {other:?}"),
     }
     assert!(act(true).is_ok(), "{case}");
+}
+
+#[test]
+fn setting_that_waits_for_a_restart_is_a_problem() {
+    let cluster = Cluster::new("...", ".");
+    assert!(conditions(cluster.now, cluster.snapshot()).is_empty());
+    let snapshot = Snapshot { needs_restart: vec!["admin.listen".to_owned()], ..cluster.snapshot() };
+    let [found] = &conditions(cluster.now, snapshot)[..] else { panic!("one condition") };
+    assert!(found.code == Code::RestartRequired && found.detail.ends_with("admin.listen"), "{found:?}");
 }
 
 #[test]

@@ -174,6 +174,10 @@ fn reload_reports_its_result_and_status_shows_it() {
     assert!(applied.status.success(), "{applied:?}");
     assert!(text(&applied.stderr).contains("not applied until a restart: admin.listen\n"), "{applied:?}");
     assert_eq!(query_json(&site, 1, "services")["services"][0]["name"], "www");
+    until("the pending restart is a problem", || site.problem_codes().contains("restart_required"));
+    fs::write(&file, &good).expect("write");
+    site.run_ok(1, &["reload"]);
+    until("reverting the setting ends it", || !site.problem_codes().contains("restart_required"));
 
     fs::write(&file, "[member").expect("write");
     site.member(1).reload().expect("SIGHUP");

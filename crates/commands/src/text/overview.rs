@@ -162,7 +162,7 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
 
 /// Returns true if another section of the status of member `local` shows the problem.
 fn has_own_section(problem: &ClusterProblem, local: u32) -> bool {
-    let codes = [Code::BackendUnhealthy, Code::CatalogConflict, Code::ReloadRefused];
+    let codes = [Code::BackendUnhealthy, Code::CatalogConflict, Code::ReloadRefused, Code::RestartRequired];
     problem.seen_by.contains(&local) && codes.iter().any(|code| code.name() == problem.code)
 }
 

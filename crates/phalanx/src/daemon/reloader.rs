@@ -64,6 +64,14 @@ impl Reloader {
         self.latest.load().as_deref().cloned()
     }
 
+    /// The changed settings that the latest reload could not apply. Those of a ConfigMap are left to its follower.
+    pub(super) fn needs_restart(&self) -> Vec<String> {
+        if self.text.load().is_some() {
+            return Vec::new();
+        }
+        self.latest().map(|reload| reload.needs_restart).unwrap_or_default()
+    }
+
     /// Reloads the file. Returns `None` if the daemon is shutting down. The reload completes even if the caller is
     /// cancelled.
     pub(super) async fn reload(self: &Arc<Self>, trigger: ReloadTrigger) -> Option<Reload> {

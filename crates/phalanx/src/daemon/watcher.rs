@@ -55,6 +55,7 @@ impl Watcher {
             lagging: catalog.lagging,
             conflicts: catalog.conflicts,
             reload_error: refused.map(|reload| reload.errors.first().cloned().unwrap_or_default()),
+            needs_restart: self.reloader.needs_restart(),
             certificate_expiry: expiry
                 .and_then(|seconds| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds))),
             failed: &failed,

@@ -41,7 +41,9 @@ impl ProblemList {
 
     /// Returns the field `warnings`, which leaves out the problems that other fields show.
     pub(super) fn warnings(&self) -> Vec<String> {
-        let shown = [Code::BackendUnhealthy, Code::CatalogConflict, Code::ReloadRefused].map(Code::name);
+        let shown =
+            [Code::BackendUnhealthy, Code::CatalogConflict, Code::ReloadRefused, Code::RestartRequired]
+                .map(Code::name);
         let problems = merged(self.own()).into_iter().filter(|problem| {
             let is_lagging_member =
                 problem.code == Code::CatalogLags.name() && problem.subject.member.is_some();

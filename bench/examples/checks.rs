@@ -1,4 +1,4 @@
-//! Measures the CPU time and memory that health checks cost a daemon.
+//! Measures the CPU time and memory that health checks cost a daemon, beside HAProxy with the same checks.
 //!
 //! Each program gets a member and a backend host of its own, in network namespaces. All run at the same time, so the
 //! machine's load affects them equally. The backend's kernel counts the checks. On a veth pair it handles each packet
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Parser;
-use phalanx_integration::{Daemons, SiteDirectory};
+use phalanx_integration::{Daemons, KillOnDrop, SiteDirectory};
 use phalanx_lab::metrics;
 use phalanx_lab::netns::Netns;
 use phalanx_netlink::{Address, Veth, prepare_xdp_peer};
@@ -38,7 +38,7 @@ struct Options {
     #[arg(long, value_name = "FILE")]
     program: Vec<PathBuf>,
     /// The forwarders to measure.
-    #[arg(long, value_delimiter = ',', default_value = "rawsock,xdp", value_parser = ["rawsock", "xdp"])]
+    #[arg(long, value_delimiter = ',', default_value = "rawsock,xdp", value_parser = ["rawsock", "tc", "xdp"])]
     forwarder: Vec<String>,
     /// The kinds of check to measure. https needs the openssl command.
     #[arg(long, value_delimiter = ',', default_value = "tcp,http", value_parser = ["tcp", "http", "https"])]
@@ -66,8 +66,8 @@ struct Figures {
     /// CPU seconds per second.
     cpu: f64,
     rss_kb: f64,
-    /// The checks that failed since the start, counted for each service.
-    failed: f64,
+    /// The checks that failed since the start, counted for each service. HAProxy's are not read.
+    failed: Option<f64>,
 }
 
 fn main() -> Result<()> {
@@ -78,23 +78,31 @@ fn main() -> Result<()> {
     let Options { services, backends, interval, .. } = options;
     println!("{services} services × {backends} backends, checked every {interval} s.");
     println!("\"net\" and \"kB/backend\" exclude what the daemon needs without checks.\n");
-    println!("forwarder  kind   checks/s  CPU %  µs/check    net  RSS MB  kB/backend  failed  program");
+    println!(
+        "forwarder  kind   checks/s  CPU %  µs/check    net  RSS MB  kB/backend  failed  ÷ HAProxy  program"
+    );
     for forwarder in &options.forwarder {
         let baseline = measure(&options, forwarder, UNCHECKED)?;
         for kind in &options.kind {
             let figures = measure(&options, forwarder, kind)?;
-            for ((figures, base), program) in figures.iter().zip(&baseline).zip(&options.program) {
+            let per_check = |figures: &Figures| figures.cpu * 1e6 / figures.checks_per_second;
+            let reference = per_check(figures.last().context("HAProxy was not measured")?);
+            let programs = options.program.iter().map(|program| program.display().to_string());
+            for ((figures, base), program) in
+                figures.iter().zip(&baseline).zip(programs.chain(["HAProxy".to_owned()]))
+            {
                 let Figures { checks_per_second, cpu, rss_kb, failed } = figures;
-                ensure!(*checks_per_second > 0.0, "no check of {} reached a backend", program.display());
+                ensure!(*checks_per_second > 0.0, "no check of {program} reached a backend");
                 println!(
                     "{forwarder:9}  {kind:5}  {checks_per_second:8.0}  {:5.1}  {:8.1}  {:5.1}  {:6.0}  {:10.1}  \
-                     {failed:6}  {}",
+                     {:>6}  {:9.2}  {program}",
                     cpu * 100.0,
-                    cpu * 1e6 / checks_per_second,
+                    per_check(figures),
                     (cpu - base.cpu) * 1e6 / checks_per_second,
                     rss_kb / 1000.0,
                     (rss_kb - base.rss_kb) / (f64::from(services) * f64::from(backends)),
-                    program.display()
+                    failed.map(|failed| failed.to_string()).unwrap_or_default(),
+                    per_check(figures) / reference,
                 );
             }
         }
@@ -102,9 +110,11 @@ fn main() -> Result<()> {
     Ok(())
 }
 
+/// Returns the figures of each program, and then those of HAProxy.
 fn measure(options: &Options, forwarder: &str, kind: &str) -> Result<Vec<Figures>> {
-    let start = |program: &PathBuf| CheckedHosts::start(options, program, forwarder, kind);
-    let mut sites = options.program.iter().map(start).collect::<Result<Vec<_>>>()?;
+    let programs = options.program.iter().map(|program| Some(program.as_path())).chain([None]);
+    let start = |program| CheckedHosts::start(options, program, forwarder, kind);
+    let mut sites = programs.map(start).collect::<Result<Vec<_>>>()?;
     sites.iter_mut().try_for_each(CheckedHosts::wait_until_ready)?;
     // After one interval every backend has had its first check.
     sleep(Duration::from_secs(if kind == UNCHECKED { 0 } else { options.interval } + 1));
@@ -128,15 +138,22 @@ fn measure(options: &Options, forwarder: &str, kind: &str) -> Result<Vec<Figures
 /// A time, with the CPU seconds that the daemon has used and the connections that the backends have accepted by then.
 type Sample = (Instant, f64, f64);
 
-/// A member, and one host that has the addresses of all backends and all VIPs.
+/// A load balancer, and one host that has the addresses of all backends and all VIPs.
 struct CheckedHosts {
-    daemons: Daemons,
+    checker: Checker,
     backend_host: Netns,
     _server: Server,
 }
 
+/// The program that runs the checks.
+enum Checker {
+    Member(Box<Daemons>),
+    Haproxy { process: KillOnDrop, _host: Arc<Netns>, _directory: Box<SiteDirectory> },
+}
+
 impl CheckedHosts {
-    fn start(options: &Options, program: &Path, forwarder: &str, kind: &str) -> Result<Self> {
+    /// Starts a member with `program`, or HAProxy without one.
+    fn start(options: &Options, program: Option<&Path>, forwarder: &str, kind: &str) -> Result<Self> {
         let (member_host, backend_host) = (Arc::new(Netns::new("member")?), Netns::new("backends")?);
         backend_host.sysctl(&[("net/ipv4/conf/all/arp_announce", "2")])?;
         let peer_netns = Some(backend_host.as_fd());
@@ -150,23 +167,34 @@ impl CheckedHosts {
         }
         let directory = SiteDirectory::temporary();
         let server = Server::start(&backend_host, kind, directory.path())?;
+        let Some(program) = program else {
+            let file = directory.path().join("haproxy.cfg");
+            fs::write(&file, haproxy_configuration(options, kind)?)?;
+            let mut command = Command::new("haproxy");
+            command.args(["-db", "-f"]).arg(file).stdin(Stdio::null());
+            let process =
+                KillOnDrop(member_host.spawn(&mut command).context("this benchmark needs HAProxy")?);
+            let checker = Checker::Haproxy { process, _host: member_host, _directory: Box::new(directory) };
+            return Ok(Self { checker, backend_host, _server: server });
+        };
         let text = configuration(options, forwarder, kind, &directory.key())?;
         let mut daemons = Daemons::new(vec![member_host], program, directory);
         daemons.member(1).configure(&daemons.member(1).with_socket(&text))?;
         daemons.spawn(1);
-        Ok(Self { daemons, backend_host, _server: server })
+        Ok(Self { checker: Checker::Member(Box::new(daemons)), backend_host, _server: server })
     }
 
     fn wait_until_ready(&mut self) -> Result<()> {
+        let Checker::Member(daemons) = &mut self.checker else { return Ok(()) };
         let began = Instant::now();
-        while !self.daemons.get(1, "/healthz").is_ok_and(|(status, _)| status == 200) {
-            if let Some(exit) = self.daemons.member_mut(1).poll_exit()? {
+        while !daemons.get(1, "/healthz").is_ok_and(|(status, _)| status == 200) {
+            if let Some(exit) = daemons.member_mut(1).poll_exit()? {
                 bail!(exit);
             }
             ensure!(
                 began.elapsed() < START_WITHIN,
                 "the member is not ready{}",
-                self.daemons.member(1).log_tail()
+                daemons.member(1).log_tail()
             );
             sleep(Duration::from_millis(100));
         }
@@ -174,7 +202,11 @@ impl CheckedHosts {
     }
 
     fn process_directory(&self) -> Result<PathBuf> {
-        Ok(format!("/proc/{}", self.daemons.pid(1).context("the member is not running")?).into())
+        let pid = match &self.checker {
+            Checker::Member(daemons) => daemons.pid(1).context("the member is not running")?,
+            Checker::Haproxy { process, .. } => process.0.id(),
+        };
+        Ok(format!("/proc/{pid}").into())
     }
 
     fn cpu_seconds(&self) -> Result<f64> {
@@ -187,7 +219,7 @@ impl CheckedHosts {
 
     fn rss_kb(&self) -> Result<f64> {
         let status = fs::read_to_string(self.process_directory()?.join("status"))?;
-        first_number(status.split_once("VmRSS:").context("the member has exited")?.1)
+        first_number(status.split_once("VmRSS:").context("the program has exited")?.1)
     }
 
     /// The number of handshakes that the backends have completed.
@@ -199,14 +231,17 @@ impl CheckedHosts {
         first_number(counter.context("the kernel does not count PassiveOpens")?.1)
     }
 
-    fn failed_checks(&self) -> Result<f64> {
-        let (_, text) = self.daemons.get(1, "/metrics")?;
+    fn failed_checks(&self) -> Result<Option<f64>> {
+        let Checker::Member(daemons) = &self.checker else { return Ok(None) };
+        let (_, text) = daemons.get(1, "/metrics")?;
         let is_failure = |name: &str| {
             name.starts_with("phalanx_health_checks") && metrics::label(name, "result") == Some("bad")
         };
-        Ok(metrics::samples(&text)
-            .filter(|(name, _)| is_failure(name))
-            .fold(0.0, |sum, (_, value)| sum + value))
+        Ok(Some(
+            metrics::samples(&text)
+                .filter(|(name, _)| is_failure(name))
+                .fold(0.0, |sum, (_, value)| sum + value),
+        ))
     }
 }
 
@@ -224,7 +259,7 @@ fn add_addresses(host: &Netns, link: &str, prefix: u8, all: impl IntoIterator<It
 }
 
 fn configuration(options: &Options, forwarder: &str, kind: &str, key: &Path) -> Result<String> {
-    let pin_dir = if forwarder == "xdp" { "pin_dir = \"\"" } else { "" };
+    let pin_dir = if forwarder == "rawsock" { "" } else { "pin_dir = \"\"" };
     let mut text = format!(
         "[member]\nid = 1\naddress = \"10.0.0.1\"\n[cluster]\nname = \"bench\"\nkey_file = {key:?}\n\
          hash_seed = \"371d25bb72b81d4686db68c7e93c1128\"\n[forwarder]\nkind = \"{forwarder}\"\n\
@@ -247,6 +282,28 @@ fn configuration(options: &Options, forwarder: &str, kind: &str, key: &Path) -> 
         }
         for backend in 1..=options.backends {
             writeln!(text, "[[service.backend]]\naddress = \"10.0.1.{backend}\"")?;
+        }
+    }
+    Ok(text)
+}
+
+/// HAProxy checks the backends' own addresses, and shares no checks between services.
+fn haproxy_configuration(options: &Options, kind: &str) -> Result<String> {
+    let mut text = "global\n maxconn 100\ndefaults\n mode tcp\n timeout connect 5s\n timeout client 1m\n \
+                    timeout server 1m\nfrontend unused\n bind 10.0.0.1:1000\n"
+        .to_owned();
+    let check = match kind {
+        UNCHECKED => String::new(),
+        "https" => format!("check inter {}s check-ssl verify none", options.interval),
+        _ => format!("check inter {}s", options.interval),
+    };
+    for service in 0..options.services {
+        writeln!(text, "backend s{service}")?;
+        if kind.starts_with("http") {
+            writeln!(text, " option httpchk GET /")?;
+        }
+        for backend in 1..=options.backends {
+            writeln!(text, " server b{backend} 10.0.1.{backend}:{} {check}", Server::PORT)?;
         }
     }
     Ok(text)

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{SOON, Site};
+use phalanx_integration::{SOON, Site, SiteBuilder};
 use phalanx_lab::member::{BackendLine, Member, site_name};
 use phalanx_lab::metrics::{self};
 use serde_json::Value;
@@ -118,24 +118,29 @@ pub struct Cluster {
 impl Cluster {
     /// Starts the members, and waits until they are one cluster. Also returns a generator that sends through them.
     pub fn start(options: &ClusterOptions) -> Result<(Self, Generator)> {
-        let cluster = Self::form(options, Layout::Lan)?;
-        let generator = Generator::through_members(&cluster.site.world, false)?;
-        Ok((cluster, generator))
+        Self::form(options, Layout::Lan, Site::builder(options.members))?.with_generator()
+    }
+
+    /// Like [`start`](Self::start), with tables that outlive their daemons unless the forwarder is raw sockets.
+    pub fn start_pinned(options: &ClusterOptions) -> Result<(Self, Generator)> {
+        Self::form(options, Layout::Lan, Site::builder(options.members).pinned())?.with_generator()
     }
 
     /// Like [`start`](Self::start), in any layout.
     pub fn start_in(options: &ClusterOptions, layout: Layout) -> Result<(Self, Clients)> {
-        let cluster = Self::form(options, layout)?;
+        let cluster = Self::form(options, layout, Site::builder(options.members))?;
         let clients = layout.clients(&cluster.site.world, false)?;
         Ok((cluster, clients))
     }
 
-    fn form(options: &ClusterOptions, layout: Layout) -> Result<Self> {
+    fn with_generator(self) -> Result<(Self, Generator)> {
+        let generator = Generator::through_members(&self.site.world, false)?;
+        Ok((self, generator))
+    }
+
+    fn form(options: &ClusterOptions, layout: Layout, builder: SiteBuilder) -> Result<Self> {
         let world = layout.build(options.members, options.forwarder == ForwarderKind::Xdp)?;
-        let mut site = Site::builder(options.members)
-            .forwarder(options.forwarder)
-            .program(&options.program)
-            .build_on(world);
+        let mut site = builder.forwarder(options.forwarder).program(&options.program).build_on(world);
         let is_local = matches!(layout, Layout::Sites { local_backends: true, .. });
         let backend = |((address, site), number)| BackendLine {
             number,
@@ -189,6 +194,13 @@ impl Cluster {
     /// Scrapes all running members. That costs them CPU time, so keep it out of measurements.
     pub fn metrics(&self) -> Result<Metrics> {
         Ok(Metrics(self.get("/metrics")?.concat()))
+    }
+
+    /// The CPU seconds that the members use while each answers one request for `path`.
+    pub fn cost_of(&self, path: &str) -> Result<f64> {
+        let before = self.usage()?;
+        self.get(path)?;
+        Ok(self.usage()?.daemons - before.daemons)
     }
 
     /// The `/healthz` of each running member.
@@ -265,6 +277,24 @@ impl Cluster {
         self.site.kill(last);
         generator.withdraw(self.site.host(last));
         Ok(())
+    }
+
+    /// Kills the last member's daemon, and waits until its peers have confirmed that it is down. It stays a next hop.
+    pub fn kill_last_daemon(&mut self) -> Result<()> {
+        let last = *self.site.ids().end();
+        self.site.kill(last);
+        let is_down = |cluster: &Self| {
+            Ok(cluster.metrics()?.sum("phalanx_members{state=\"down\"}") >= cluster.pids().len() as f64)
+        };
+        self.wait(SOON, is_down)?.context("the members did not notice the failure")?;
+        Ok(())
+    }
+
+    /// Starts the last member's daemon again, and waits until the members are one cluster.
+    pub fn restart_last_daemon(&mut self) -> Result<()> {
+        let last = *self.site.ids().end();
+        self.site.spawn(last);
+        self.wait_for_members()
     }
 
     fn configure(&mut self) -> Result<()> {

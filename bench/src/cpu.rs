@@ -1,5 +1,6 @@
 //! Reads the CPU time of threads and processes, with the scheduler's precision.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -39,11 +40,31 @@ pub fn of_process(pid: u32) -> Result<Duration> {
 
 /// The number of times that the living threads of a process have slept.
 pub(super) fn wake_ups(pid: u32) -> u64 {
-    let of_thread = |task: PathBuf| -> Option<u64> {
-        let status = fs::read_to_string(task.join("status")).ok()?;
-        status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?.trim().parse().ok()
-    };
-    threads(pid, "").into_iter().filter_map(of_thread).sum()
+    threads(pid, "").iter().filter_map(|task| wake_ups_of(task)).sum()
+}
+
+/// The CPU time and the wake-ups of the living threads of these processes, by the threads' name.
+pub(super) fn by_thread(pids: &[u32]) -> BTreeMap<String, (Duration, u64)> {
+    let mut totals = BTreeMap::<String, (Duration, u64)>::new();
+    for &pid in pids {
+        for task in threads(pid, "") {
+            // The main thread shares its name with the runtime's threads.
+            let name = if task.ends_with(pid.to_string()) {
+                "main".to_owned()
+            } else {
+                fs::read_to_string(task.join("comm")).unwrap_or_default().trim().to_owned()
+            };
+            let (cpu, wake_ups) = totals.entry(name).or_default();
+            *cpu += of_task(&task);
+            *wake_ups += wake_ups_of(&task).unwrap_or_default();
+        }
+    }
+    totals
+}
+
+fn wake_ups_of(task: &Path) -> Option<u64> {
+    let status = fs::read_to_string(task.join("status")).ok()?;
+    status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?.trim().parse().ok()
 }
 
 /// The `/proc` directories of those threads of a process whose names start with `prefix`.

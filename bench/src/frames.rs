@@ -8,6 +8,11 @@ pub(super) const MAX_FRAME: usize = ETHERNET + IP + TCP + PAYLOAD;
 /// The clients' network, which is shared address space (RFC 6598), and its prefix length.
 pub(super) const CLIENTS: ([u8; 4], u8) = ([100, 64, 0, 0], 10);
 
+/// The prefix that a service with source NAT must have, so that the sink recognises its packets.
+pub const SOURCE_PREFIX: &str = "10.0.1.224/28";
+const FIRST_SOURCE: [u8; 4] = [10, 0, 1, 224];
+const SOURCES: u32 = 16;
+
 const ETHERNET: usize = 14;
 const IP: usize = 20;
 const TCP: usize = 20;
@@ -132,6 +137,8 @@ pub(super) fn write(
 pub(super) enum Arrival {
     /// A client's packet. `backend` is the destination address of its outermost IP header.
     Request { connection: u32, step: u16, backend: [u8; 4] },
+    /// A client's TCP segment after source NAT, which hides its connection.
+    Translated { source: Endpoint, backend: Endpoint, is_syn: bool },
     /// A server's reply, with its source address.
     Reply { from: [u8; 4] },
 }
@@ -148,6 +155,16 @@ pub(super) fn parse(frame: &[u8]) -> Option<Arrival> {
         let number = u32::from_be_bytes(address(packet, at)).wrapping_sub(u32::from_be_bytes(CLIENTS.0));
         (number >> (32 - CLIENTS.1) == 0).then_some(number)
     };
+    let source_number =
+        u32::from_be_bytes(address(packet, 12)).wrapping_sub(u32::from_be_bytes(FIRST_SOURCE));
+    if source_number < SOURCES {
+        let port = |at: usize| u16::from_be_bytes([packet[IP + at], packet[IP + at + 1]]);
+        return Some(Arrival::Translated {
+            source: (address(packet, 12), port(0)),
+            backend: (address(packet, 16), port(2)),
+            is_syn: packet.get(IP + 13)? & SYN != 0,
+        });
+    }
     match client_number(12) {
         Some(number) => Some(Arrival::Request {
             connection: number << 8 | u32::from(packet[IP + 1]),

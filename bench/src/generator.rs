@@ -250,6 +250,15 @@ impl Generator {
                     tally.replies_sent += 1;
                 }
             }
+            Some(Arrival::Translated { source, backend, is_syn }) => {
+                tally.arrived += 1;
+                // Source NAT establishes a connection only after the server's SYN-ACK.
+                if is_syn && let Some(segment) = script.reply(0) {
+                    let NextHop { site, interface, macs } = self.next_hops[0];
+                    self.senders[site]
+                        .push(interface, |frame| frames::write(frame, &macs, (backend, source), 0, segment));
+                }
+            }
             Some(Arrival::Reply { from }) => tally.replies_arrived += u64::from(from == self.vip),
             None => {}
         };

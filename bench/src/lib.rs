@@ -27,7 +27,7 @@ mod throttle;
 
 pub use cluster::{Cluster, ClusterOptions, Metrics, Setting, Usage};
 pub use cpu::SoftirqThreads;
-pub use frames::Script;
+pub use frames::{SOURCE_PREFIX, Script};
 pub use generator::{Generator, Load, Tally};
 pub use http::Http;
 pub use layout::{Clients, Layout};

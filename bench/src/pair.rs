@@ -6,6 +6,7 @@
 //!                      └─ two backends with nginx
 //! ```
 
+use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
@@ -41,7 +42,7 @@ pub struct Pair {
 }
 
 /// The totals since the start.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Sample {
     /// When they were read.
     pub at: Instant,
@@ -49,6 +50,8 @@ pub struct Sample {
     pub cpu: Duration,
     /// The number of times that their threads have slept.
     pub wake_ups: u64,
+    /// The CPU time and the wake-ups by the name of the thread.
+    pub threads: BTreeMap<String, (Duration, u64)>,
     /// The requests that got a response.
     pub completed: u64,
     /// The requests that did not.
@@ -128,6 +131,7 @@ impl Pair {
             at: Instant::now(),
             cpu: pids.iter().copied().map(cpu::of_process).sum::<Result<_>>()?,
             wake_ups: pids.iter().copied().map(cpu::wake_ups).sum(),
+            threads: cpu::by_thread(&pids),
             completed: self.completed.load(Ordering::Relaxed),
             failed: self.failed.load(Ordering::Relaxed),
         })

@@ -110,7 +110,7 @@ enum Bench {
     /// Per-packet cost of the XDP program, compared with a reflector and a minimal program. Needs root. Add `-- --json`
     /// for JSON.
     Xdp,
-    /// CPU time and memory of a daemon's health checks. Needs root. See `-- --help`.
+    /// CPU time and memory of a daemon's health checks, beside HAProxy's. Needs root and HAProxy. See `-- --help`.
     Checks,
     /// CPU time of a daemon with many services for its start, a drain and a reload, and how long its control task
     /// stalls. Needs root. See `cargo xtask bench services -- --help`.

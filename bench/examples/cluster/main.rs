@@ -2,15 +2,17 @@
 //!
 //! `docs/contributing/benchmarks.md` describes the method.
 //!
-//! `capacity`, `overload` and `rest` measure clusters alone. On a small machine the generator can reach its limit before
+//! `capacity`, `held`, `overload`, `rest` and `restart` measure clusters alone. On a small machine the generator can reach its limit before
 //! the daemons do; `--cpu` then compares programs at an equal, smaller CPU budget.
 
 mod capacity;
 mod cost;
+mod held;
 mod overload;
 mod rates;
 mod requests;
 mod rest;
+mod restart;
 mod shared_hosts;
 mod streams;
 mod table;
@@ -50,13 +52,13 @@ struct Options {
     /// The number of rounds. Capacity and overload have none.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=50))]
     rounds: u16,
-    /// The length of a turn, in seconds [default: 5; 2 for streams; 20 for requests; 15 for rates; 10 for capacity, overload and rest].
+    /// The length of a turn, in seconds [default: 5; 2 for streams; 20 for requests; 15 for rates; 60 for held; 10 for capacity, overload and rest].
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=180))]
     seconds: Option<u16>,
     /// Connections per second, instead of the workload's own rate. For capacity, the first rate to try.
     #[arg(long, value_parser = clap::value_parser!(u32).range(100..=1_000_000))]
     rate: Option<u32>,
-    /// The number of open connections for busy, idle and rest, instead of the workload's own.
+    /// The number of open connections for busy, held, idle, rest and restart, instead of the workload's own.
     #[arg(long, value_parser = clap::value_parser!(u32).range(100..=10_000_000))]
     connections: Option<u32>,
     /// Spread the four members over this many sites, with `owner_site = "entry"`. For the workloads of synthetic traffic
@@ -120,6 +122,10 @@ enum Workload {
     Overload,
     /// The CPU time of two members that hold a million flows and get no traffic.
     Rest,
+    /// The CPU time of one member with 400,000 idle connections: snat beside l2, and a scrape beside one with 1,000.
+    Held,
+    /// What two members with 200,000 connections send each other when a killed daemon returns late to its pinned tables.
+    Restart,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -179,8 +185,11 @@ fn run(options: &Options) -> Result<()> {
     let candidates = candidates(options)?;
     let by_forwarder = || candidates.chunk_by(|one, other| one.forwarder == other.forwarder);
     for &workload in &options.workloads {
-        use Workload::{Capacity, Http, Overload, Rates, Requests, Rest, Streams};
-        let has_one_site = matches!(workload, Http | Capacity | Overload | Rates | Requests | Rest | Streams);
+        use Workload::{Capacity, Held, Http, Overload, Rates, Requests, Rest, Restart, Streams};
+        let has_one_site = matches!(
+            workload,
+            Http | Capacity | Overload | Rates | Requests | Rest | Restart | Held | Streams
+        );
         ensure!(
             options.sites.is_none() || !has_one_site,
             "--sites does not apply to the workload {workload:?}"
@@ -209,6 +218,8 @@ fn run(options: &Options) -> Result<()> {
             Workload::Requests => by_forwarder().try_for_each(|group| requests::run(options, group))?,
             Workload::Rates => by_forwarder().try_for_each(|group| rates::run(options, group))?,
             Workload::Rest => rest::run(options, &candidates)?,
+            Workload::Held => held::run(options, &candidates)?,
+            Workload::Restart => restart::run(options, &candidates)?,
         }
     }
     Ok(())

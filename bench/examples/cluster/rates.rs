@@ -73,6 +73,7 @@ fn measure(options: &Options, pairs: &[Pair], rate: u32) -> Result<Vec<Vec<Turn>
         let sample = || pairs.iter().map(Pair::sample).collect::<Result<Vec<_>>>();
         thread::sleep(WARM_UP);
         let mut before = sample()?;
+        let first = before.clone();
         let mut rounds = Vec::new();
         for _ in 0..options.rounds {
             thread::sleep(time);
@@ -82,11 +83,29 @@ fn measure(options: &Options, pairs: &[Pair], rate: u32) -> Result<Vec<Vec<Turn>
             );
             before = after;
         }
+        for (number, (first, last)) in first.iter().zip(&before).enumerate().skip(FIRST_CLUSTER) {
+            eprintln!("{rate}/s, cluster {number}, per second: {}", describe_threads(first, last));
+        }
         for client in clients {
             client.join().ok().context("a client panicked")??;
         }
         Ok(rounds)
     })
+}
+
+/// Lists the CPU time and the wake-ups per second of the threads that have run between two samples.
+fn describe_threads(before: &Sample, after: &Sample) -> String {
+    let seconds = (after.at - before.at).as_secs_f64();
+    let mut parts = Vec::new();
+    for (name, (cpu, wake_ups)) in &after.threads {
+        let (earlier_cpu, earlier_wake_ups) = before.threads.get(name).copied().unwrap_or_default();
+        let cpu_ms = cpu.saturating_sub(earlier_cpu).as_secs_f64() * 1e3 / seconds;
+        let wake_ups = wake_ups.saturating_sub(earlier_wake_ups) as f64 / seconds;
+        if cpu_ms > 0.0 {
+            parts.push(format!("{name} {cpu_ms:.1} ms in {wake_ups:.0} wake-ups"));
+        }
+    }
+    parts.join(", ")
 }
 
 /// The failures are those of all rounds. Each other figure is their median, and a comparison is made within each round.

@@ -428,7 +428,7 @@ impl Control {
         &self.scans.unconfirmed.recoveries
     }
 
-    /// The use of sources by backend.
+    /// The use of sources by backend. It may be empty while no backend can be running low.
     pub fn source_usage(&self) -> &BTreeMap<BackendId, SourceUsage> {
         &self.scans.load.sources.usage
     }
@@ -714,6 +714,7 @@ impl Control {
         self.linger = longest_linger(&self.planner);
         self.has_sources = self.planner.has_sources();
         self.scans.removed.scan_at(self.last_run);
+        self.scans.load.sources.invalidate();
         self.scans.load.hurry();
     }
 

@@ -21,6 +21,10 @@ const SCAN_PAUSE_MS: u64 = 5_000;
 const SPARSE_PAUSE_MS: u64 = 60_000;
 const SPARSE: u64 = 64;
 
+/// Only a write to a flow table adds an entry. After a batch with few unused entries, the next one therefore waits for this
+/// many writes, or for [`SPARSE_PAUSE_MS`]. The scan still reads at least 16 entries for each new one.
+const WRITES_PER_BATCH: u64 = 256;
+
 /// The position of the scan.
 #[derive(Debug, Default)]
 pub(crate) struct SourceScan {
@@ -31,12 +35,22 @@ pub(crate) struct SourceScan {
     /// The flow tables' count of writes when the last scan began, and the entries that it has left.
     writes: u64,
     left: u64,
+    /// The time and the count of writes at the last batch, if few of its entries were unused.
+    idle_since: Option<(u64, u64)>,
 }
 
 impl SourceScan {
     /// Whether to begin a scan of an index with this capacity. Each new entry comes with a write to a flow table.
     const fn is_worthwhile(&self, now_ms: u64, writes: u64, capacity: u64) -> bool {
         now_ms >= self.latest_ms || self.left + writes.saturating_sub(self.writes) >= capacity / SPARSE
+    }
+
+    /// Whether the next batch can wait, because the last one found little and the index has hardly grown since.
+    fn can_rest(&self, now_ms: u64, writes: u64, capacity: u64) -> bool {
+        self.idle_since.is_some_and(|(at_ms, earlier)| {
+            now_ms < at_ms + SPARSE_PAUSE_MS
+                && writes.saturating_sub(earlier) < WRITES_PER_BATCH.min(capacity / SPARSE)
+        })
     }
 }
 
@@ -79,8 +93,12 @@ impl XdpForwarder {
         if now_ms < scan.next_ms || !plan.has_sources() || !self.installed.load(Ordering::Relaxed) {
             return;
         }
+        let writes = self.maps.flow_writes();
+        if scan.can_rest(now_ms, writes, self.limits.flows as u64) {
+            scan.next_ms = now_ms + BATCH_PAUSE_MS;
+            return;
+        }
         if scan.cursor.is_none() {
-            let writes = self.maps.flow_writes();
             if !scan.is_worthwhile(now_ms, writes, self.limits.flows as u64) {
                 scan.next_ms = now_ms + SCAN_PAUSE_MS;
                 return;
@@ -94,10 +112,12 @@ impl XdpForwarder {
         let removed = self.maps.apply.make(&changes).into_iter().filter(|made| *made).count();
         scan.left += (changes.len() - removed) as u64;
         scan.cursor = next.ok().flatten();
+        let is_productive = removed > changes.len() / 4;
+        scan.idle_since = (!is_productive).then_some((now_ms, writes));
         scan.next_ms = match scan.cursor {
             None => now_ms + SCAN_PAUSE_MS,
             // The scan keeps up with short connections.
-            Some(_) if removed > changes.len() / 4 => now_ms,
+            Some(_) if is_productive => now_ms,
             Some(_) => now_ms + BATCH_PAUSE_MS,
         };
     }
@@ -126,5 +146,25 @@ mod tests {
             );
         }
         assert!(SourceScan::default().is_worthwhile(0, 0, 64_000), "an adopted index may be full");
+    }
+
+    #[test]
+    fn index_of_idle_flows_is_not_scanned() {
+        let idle = SourceScan { idle_since: Some((1_000, 7_000)), ..SourceScan::default() };
+        // The time, the writes since the last batch, the capacity, and whether the scan rests.
+        for (now_ms, writes, capacity, expected) in [
+            (2_000, 0, 64_000, true),
+            (60_999, 255, 64_000, true),
+            (61_000, 0, 64_000, false),
+            (2_000, 256, 64_000, false),
+            (2_000, 10, 640, false),
+        ] {
+            assert_eq!(
+                idle.can_rest(now_ms, 7_000 + writes, capacity),
+                expected,
+                "{now_ms} {writes} {capacity}"
+            );
+        }
+        assert!(!SourceScan::default().can_rest(0, 0, 64_000), "a productive scan continues");
     }
 }

@@ -49,6 +49,7 @@ impl LoadScan {
         self.hurry();
         self.scans = Interval::default();
         self.is_scanning = false;
+        self.sources.invalidate();
     }
 }
 
@@ -76,6 +77,9 @@ impl Scan for LoadScan {
             return Step::Continue;
         }
         if !self.scans.is_due(now, every) {
+            return Step::Wait;
+        }
+        if !context.planner.needs_load_scan() && !self.sources.review(context) {
             return Step::Wait;
         }
         self.is_scanning = true;

@@ -4,7 +4,7 @@
 //! scan removes the unused entries later.
 
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use hashbrown::HashMap;
 use phalanx_flow::source_nat::{Precedence, SourceKey};
@@ -16,6 +16,10 @@ const SHARDS: usize = 64;
 
 /// The time between the scans of two shards.
 const SCAN_STEP_MS: u64 = 250;
+
+/// Unused entries only take memory. A shard that has grown by less than one part in this many is therefore scanned in only
+/// one round of as many.
+const IDLE_ONE_IN: usize = 16;
 
 /// A forwarder's source index and flow table, as the daemon changes them. Packets may change both at any time.
 pub trait SourceIndex {
@@ -52,11 +56,17 @@ pub(super) struct SourceShards {
     shards: [Mutex<HashMap<SourceKey, FlowKey>>; SHARDS],
     /// The last step of the scan, in [`SCAN_STEP_MS`].
     scanned: AtomicU64,
+    /// The number of entries that each shard's last scan has left.
+    left: [AtomicUsize; SHARDS],
 }
 
 impl SourceShards {
     pub(super) fn new() -> Self {
-        Self { shards: std::array::from_fn(|_| Mutex::default()), scanned: AtomicU64::new(0) }
+        Self {
+            shards: std::array::from_fn(|_| Mutex::default()),
+            scanned: AtomicU64::new(0),
+            left: std::array::from_fn(|_| AtomicUsize::new(0)),
+        }
     }
 
     fn of(&self, source: &SourceKey) -> &Mutex<HashMap<SourceKey, FlowKey>> {
@@ -97,7 +107,14 @@ impl Engine {
         let (step, plan) = (self.now_ms() / SCAN_STEP_MS, self.plan());
         let last = self.sources.scanned.swap(step, Ordering::Relaxed);
         for step in (last + 1..=step).take(SHARDS) {
-            let shard = &self.sources.shards[step as usize % SHARDS];
+            let (round, number) = (step as usize / SHARDS, step as usize % SHARDS);
+            let shard = &self.sources.shards[number];
+            let left = self.sources.left[number].load(Ordering::Relaxed);
+            let has_grown = lock(shard).len() > left + left / IDLE_ONE_IN;
+            // The shards take turns, so that no round scans them all.
+            if !has_grown && !(round + number).is_multiple_of(IDLE_ONE_IN) {
+                continue;
+            }
             let entries: Vec<_> = lock(shard).iter().map(|(source, key)| (*source, *key)).collect();
             for (source, _) in entries.iter().filter(|(source, key)| self.user(&plan, source, key).is_none())
             {
@@ -107,6 +124,7 @@ impl Engine {
                     self.claim(&plan, &record);
                 }
             }
+            self.sources.left[number].store(lock(shard).len(), Ordering::Relaxed);
         }
     }
 }

@@ -46,7 +46,7 @@ fn holding(count: u16, version: &str) -> Cluster {
 
 #[test]
 fn each_member_estimates_the_total_and_asks_once_about_idle_dormant_flows_above_half() {
-    for (count, is_high) in [(20_000, false), (40_000, true)] {
+    for (count, is_high) in [(27_000, false), (40_000, true)] {
         let cluster = holding(count, "0.6.0");
         for (id, (control, _)) in &cluster.members {
             let usage = *control.source_usage().values().next().expect("an estimate");
@@ -65,4 +65,24 @@ fn idle_dormant_flows_yield_above_half_beside_a_member_of_0_5() {
     for id in [1, 2] {
         assert!((0..DORMANT).all(|n| cluster.has(id, n) != n.is_multiple_of(2)) && cluster.has(id, DORMANT));
     }
+}
+
+#[test]
+fn sources_are_counted_again_only_after_many_changes() {
+    let mut cluster = holding(30_000, "0.6.0");
+    let estimate =
+        |cluster: &Cluster| cluster.members[&1].0.source_usage().values().next().map(|usage| usage.records);
+    let counted = estimate(&cluster).expect("an estimate");
+    let mut estimate_without = |flows: std::ops::Range<u16>| {
+        for n in flows {
+            for id in [1, 2] {
+                cluster.forwarder(id).remove(&key(n), 0, Duration::ZERO);
+            }
+        }
+        cluster.pass(Duration::from_secs(12));
+        estimate(&cluster)
+    };
+    assert_eq!(estimate_without(2_000..2_100), Some(counted));
+    assert!(estimate_without(2_100..4_000).is_some_and(|estimate| estimate < counted));
+    assert_eq!(estimate_without(4_000..30_000), None, "no backend can be running low");
 }

@@ -306,18 +306,32 @@ impl Scheduled<dyn Scan> {
     /// Passes the next slice of records to the scan, and ends the scan at the end of the flow table.
     fn read_slice(&mut self, context: &mut Context<'_>) {
         let mut records = Vec::new();
-        let mut next = Some(self.cursor);
-        while let Some(cursor) = next
-            && records.len() < context.settings.scan_slice
-        {
-            next = context.forwarder.visit_slice(cursor, &mut |record| records.push(*record));
-        }
+        let next = read_until(context.settings.scan_slice, &mut records, self.cursor, |cursor, records| {
+            context.forwarder.visit_slice(cursor, &mut |record| records.push(*record))
+        });
         self.scan.handle_slice(context, &records);
         match next {
             Some(cursor) => self.cursor = cursor,
             None => self.scan.handle_end(context),
         }
     }
+}
+
+/// Calls `visit` from `cursor` on, until `records` has at least `size` of them. Returns the next cursor, or `None` at the end
+/// of the flow table.
+pub(super) fn read_until(
+    size: usize,
+    records: &mut Vec<Record>,
+    cursor: ScanCursor,
+    visit: impl Fn(ScanCursor, &mut Vec<Record>) -> Option<ScanCursor>,
+) -> Option<ScanCursor> {
+    let mut next = Some(cursor);
+    while let Some(cursor) = next
+        && records.len() < size
+    {
+        next = visit(cursor, records);
+    }
+    next
 }
 
 impl<S: ?Sized> Deref for Scheduled<S> {

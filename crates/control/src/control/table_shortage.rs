@@ -18,6 +18,7 @@ use phalanx_flow::{FlowFlags, FlowState, Method, Record};
 use phalanx_forwarder::{Forwarder, ScanCursor, ServiceKey};
 
 use super::Control;
+use super::scans::read_until;
 use super::source_nat::server_probes::age;
 use crate::planner::Planner;
 
@@ -64,10 +65,14 @@ enum Loss {
 impl Control {
     /// Evicts flows until the flow table is no longer nearly full, or until it has none to evict.
     pub(super) fn make_room(&mut self, now: Instant) {
-        self.evict_ended_flows(now);
         if self.shortage.read_at.is_some_and(|at| now >= at + CANDIDATES_LAST) {
             self.shortage.candidates = Vec::new();
         }
+        // This runs for each batch of events or records, and the table nearly always has room.
+        if !self.is_nearly_full() {
+            return;
+        }
+        self.evict_ended_flows(now);
         let mut excess = self.forwarder.excess();
         let mut slices = 0;
         while excess > 0 {
@@ -135,19 +140,19 @@ impl TableShortage {
 ///
 /// At the end of the table it continues once at the beginning, because a few records would be no fair sample.
 fn read_sample(forwarder: &dyn Forwarder, cursor: &mut ScanCursor, size: usize) -> Vec<Record> {
-    let mut may_wrap = *cursor != ScanCursor::default();
-    let mut records = Vec::new();
-    while records.len() < size {
-        let next = forwarder.visit_fullest(*cursor, &mut |record| {
+    let visit = |cursor: ScanCursor, records: &mut Vec<Record>| {
+        forwarder.visit_fullest(cursor, &mut |record| {
             if record.state != FlowState::HalfOpen && !record.flags.has(FlowFlags::YOUNG) {
                 records.push(*record);
             }
-        });
-        *cursor = next.unwrap_or_default();
-        if next.is_none() && !std::mem::take(&mut may_wrap) {
-            break;
-        }
+        })
+    };
+    let mut records = Vec::new();
+    let mut next = read_until(size, &mut records, *cursor, visit);
+    if next.is_none() && *cursor != ScanCursor::default() {
+        next = read_until(size, &mut records, ScanCursor::default(), visit);
     }
+    *cursor = next.unwrap_or_default();
     records
 }
 

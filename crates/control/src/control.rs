@@ -22,6 +22,7 @@ mod awaited_merge;
 mod backend_gc;
 mod cache_recovery;
 mod catch_up;
+mod changed_flows;
 mod completed_handshakes;
 mod connection_log;
 mod dormant_flows;
@@ -61,6 +62,7 @@ mod young_flows;
 
 pub use anti_entropy::{REPAIR_EVERY, RepairCounters};
 use cache_recovery::CacheSnapshot;
+pub use changed_flows::ChangedFlows;
 pub use completed_handshakes::CompletedHandshakes;
 pub use connection_log::{ConnectionEnd, EndedConnection};
 pub use dormant_flows::DORMANT_FOR;
@@ -270,6 +272,7 @@ pub struct Control {
     young: YoungFlows,
     guesses: LastingGuesses,
     completed: CompletedHandshakes,
+    changed: ChangedFlows,
     connection_log: connection_log::ConnectionLog,
     source_nat: SourceNat,
     /// Flows that their backups have acknowledged. They are marked in the flow table in one batch.
@@ -330,6 +333,7 @@ impl Control {
             young: YoungFlows::default(),
             guesses: LastingGuesses::default(),
             completed: CompletedHandshakes::default(),
+            changed: ChangedFlows::default(),
             connection_log: connection_log::ConnectionLog::default(),
             source_nat: SourceNat::default(),
             acknowledged: Vec::new(),
@@ -399,6 +403,11 @@ impl Control {
     /// The counts of the handshakes that complete at this member.
     pub const fn completed_handshakes(&self) -> &CompletedHandshakes {
         &self.completed
+    }
+
+    /// The list of the flows whose records change.
+    pub const fn changed_flows(&self) -> &ChangedFlows {
+        &self.changed
     }
 
     /// What the control plane observes of the member's contact with others.
@@ -482,6 +491,7 @@ impl Control {
         if resumed.is_some_and(|boot| own.is_some_and(|own| own.boot != boot)) {
             // The cluster knows a later boot of this member, which did not have these flows.
             self.events.extend(discarded(forget_flows(&*self.forwarder), Discard::LaterBoot));
+            self.changed.note_unknown();
             if let Err(error) = self.planner.rows.forget() {
                 self.events.push_back(Event::Unranked(error));
             }

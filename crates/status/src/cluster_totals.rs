@@ -10,7 +10,7 @@ use std::time::Instant;
 use phalanx_admin::{Coverage, Rates, Usage};
 use phalanx_findings::ServiceBackend;
 use phalanx_flow::key::TCP;
-use phalanx_flow::{FlowState, MemberId, Record};
+use phalanx_flow::{BackendId, FlowState, MemberId, Record};
 use phalanx_forwarder::{BackendKey, Counted, FlowClass, ServiceKey};
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -34,7 +34,28 @@ pub type WireRates = [f64; 3];
 
 /// The connections in one member's flow table.
 #[derive(Debug, Default)]
-pub struct FlowCounts(HashMap<(ServiceBackend, Predecessors), Counts>);
+pub struct FlowCounts(pub(crate) HashMap<FlowGroup, u64>);
+
+/// What the counts distinguish about a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct FlowGroup {
+    service: ServiceKey,
+    backend: BackendId,
+    /// `None` if the member no longer holds the record.
+    predecessors: Option<Predecessors>,
+    pub(crate) phase: Phase,
+}
+
+/// The figure of [`Usage`] that a record adds to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Phase {
+    HalfOpen,
+    Active,
+    Dormant,
+    /// Closing, with a packet in the last [`FINISHING_MS`].
+    Finishing,
+    Closing,
+}
 
 /// The wire format of [`Usage`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -117,33 +138,48 @@ pub struct ClusterTotals {
     incomplete: BTreeSet<Option<String>>,
 }
 
-impl FlowCounts {
-    /// Counts a record of member `local`, given its service and the holders of its row in rank order. A record that the
-    /// member no longer holds is ignored.
-    pub fn add(&mut self, local: MemberId, service: ServiceKey, record: &Record, holders: Holders) {
-        let Some(predecessors) = Predecessors::of(local, holders) else { return };
-        let counts = self.0.entry(((service, BackendKey::of(&record.backend)), predecessors)).or_default();
-        if Counted::Open.includes(record, None) {
-            counts.active += 1;
-            counts.openings.half_open += u64::from(is_opening(record));
+impl FlowGroup {
+    /// Classifies a record of member `local`, given its service and the holders of its row in rank order.
+    pub fn of(local: MemberId, service: ServiceKey, record: &Record, holders: Holders) -> Self {
+        let phase = if Counted::Open.includes(record, None) {
+            if is_opening(record) { Phase::HalfOpen } else { Phase::Active }
         } else if FlowClass::of(record, None) == FlowClass::Dormant {
-            counts.dormant += 1;
+            Phase::Dormant
+        } else if record.state == FlowState::Closing && record.idle_ms < FINISHING_MS {
+            Phase::Finishing
         } else {
-            counts.closing += 1;
-            counts.finishing +=
-                u64::from(record.state == FlowState::Closing && record.idle_ms < FINISHING_MS);
-        }
+            Phase::Closing
+        };
+        Self { service, backend: record.backend, predecessors: Predecessors::of(local, holders), phase }
+    }
+}
+
+impl FlowCounts {
+    /// Counts a record.
+    pub fn add(&mut self, group: FlowGroup) {
+        *self.0.entry(group).or_default() += 1;
     }
 
-    /// Returns the connections that this member has to report if the members in `absent` do not.
+    /// Returns the connections that this member has to report if the members in `absent` do not. Records that it no longer
+    /// holds are left out.
     pub fn share(&self, absent: &[MemberId]) -> BTreeMap<ServiceBackend, Counts> {
         let mut share: BTreeMap<ServiceBackend, Counts> = BTreeMap::new();
-        for ((backend, predecessors), counts) in &self.0 {
-            if predecessors.are_among(absent) {
-                share.entry(*backend).or_default().add(counts);
+        for (group, records) in &self.0 {
+            if group.predecessors.is_some_and(|predecessors| predecessors.are_among(absent)) {
+                let counts = share.entry((group.service, BackendKey::of(&group.backend))).or_default();
+                counts.add_records(group.phase, *records);
             }
         }
         share
+    }
+
+    /// Returns the number of each backend's records that are not dormant, whatever this member's role in their rows.
+    pub fn by_backend(&self) -> HashMap<(ServiceKey, BackendId), u64> {
+        let mut flows = HashMap::new();
+        for (group, records) in self.0.iter().filter(|(group, _)| group.phase != Phase::Dormant) {
+            *flows.entry((group.service, group.backend)).or_default() += *records;
+        }
+        flows
     }
 }
 
@@ -151,6 +187,22 @@ impl Counts {
     /// The established connections, which [`Usage::active`] shows.
     pub const fn established(&self) -> u64 {
         self.active.saturating_sub(self.openings.half_open)
+    }
+
+    const fn add_records(&mut self, phase: Phase, records: u64) {
+        match phase {
+            Phase::HalfOpen => {
+                self.active += records;
+                self.openings.half_open += records;
+            }
+            Phase::Active => self.active += records,
+            Phase::Dormant => self.dormant += records,
+            Phase::Finishing => {
+                self.closing += records;
+                self.finishing += records;
+            }
+            Phase::Closing => self.closing += records,
+        }
     }
 
     fn add(&mut self, other: &Self) {
@@ -275,7 +327,7 @@ pub(crate) const fn api_rates([connections, packets, bytes]: WireRates) -> Rates
 
 #[cfg(test)]
 mod tests {
-    use phalanx_flow::{BackendId, FlowFlags, FlowKey, Method};
+    use phalanx_flow::{FlowFlags, FlowKey, Method};
 
     use super::*;
     use crate::Absence;
@@ -307,7 +359,7 @@ mod tests {
             let mut counts = FlowCounts::default();
             for (owner, backup) in [(1, 2), (2, 3), (3, 1)] {
                 let holders = [Some(MemberId(owner)), Some(MemberId(backup)), None];
-                counts.add(id, WEB, &record(FlowState::Established, 0), holders);
+                counts.add(FlowGroup::of(id, WEB, &record(FlowState::Established, 0), holders));
             }
             (id, report(&counts, &absent))
         });
@@ -379,7 +431,7 @@ mod tests {
             (FlowState::Closing, FINISHING_MS),
             (FlowState::Reset, 10),
         ] {
-            counts.add(local, WEB, &record(state, idle_ms), [Some(local), None, None]);
+            counts.add(FlowGroup::of(local, WEB, &record(state, idle_ms), [Some(local), None, None]));
         }
         let Usage { active, half_open, closing, finishing, .. } =
             Counts::sum(counts.share(&[]).into_values()).usage();

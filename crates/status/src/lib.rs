@@ -7,6 +7,7 @@
 mod cluster_totals;
 mod connection_list;
 pub mod failover;
+mod flow_index;
 pub mod history;
 mod impediments;
 mod lease;
@@ -25,10 +26,11 @@ mod takeover_observation;
 mod ticks;
 mod traffic_history;
 
-pub use cluster_totals::{ClusterTotals, Counts, FlowCounts, Report, WireRates};
+pub use cluster_totals::{ClusterTotals, Counts, FlowCounts, FlowGroup, Report, WireRates};
 pub use connection_list::{
     Grouping, Lister, RowTable, Scanner, Selection, Share, Tally, connection_state, top_clients,
 };
+pub use flow_index::FlowIndex;
 pub use history::History;
 pub use impediments::{Impediment, Impediments};
 pub use lease::Lease;

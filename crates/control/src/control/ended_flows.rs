@@ -200,6 +200,7 @@ impl Control {
         };
         let removals: Vec<_> = flows.iter().map(removal).collect();
         let results = self.forwarder.remove_versions(&removals);
+        self.changed.note(flows.iter().map(|(_, flow)| flow.key));
         for (((_, flow), (_, idle)), is_removed) in flows.iter().zip(&removals).zip(&results) {
             if !is_removed {
                 let is_same =

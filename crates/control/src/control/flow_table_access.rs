@@ -20,7 +20,7 @@ use super::handover::HandoverTimers;
 use super::pick_lists::owner;
 use super::row_summary::version_of;
 use super::source_nat::SourceNat;
-use super::{Control, Event};
+use super::{ChangedFlows, Control, Event};
 use crate::planner::Planner;
 
 /// The parts of a [`Control`] that the replicator needs to change flows.
@@ -38,6 +38,7 @@ pub(super) struct OwnFlows<'a> {
     connection_log: &'a mut ConnectionLog,
     source_nat: &'a mut SourceNat,
     acknowledged: &'a mut Vec<FlowVersion>,
+    changed: &'a ChangedFlows,
 }
 
 impl Control {
@@ -56,6 +57,7 @@ impl Control {
             connection_log: &mut self.connection_log,
             source_nat: &mut self.source_nat,
             acknowledged: &mut self.acknowledged,
+            changed: &self.changed,
         };
         (&mut self.replicator, flows)
     }
@@ -141,6 +143,7 @@ impl OwnFlows<'_> {
             && is_over(&stale)
         {
             self.forwarder.remove(key, stale.created_at, Duration::ZERO);
+            self.changed.note([*key]);
         }
     }
 }
@@ -195,7 +198,9 @@ impl Flows for OwnFlows<'_> {
             install(self.forwarder, self.planner, self.events);
         }
         self.mark_unheld(records);
-        for (record, _) in records.iter().zip(&answers).filter(|(_, answer)| **answer == Upserted::Applied) {
+        let applied = records.iter().zip(&answers).filter(|(_, answer)| **answer == Upserted::Applied);
+        self.changed.note(applied.clone().map(|(record, _)| record.key));
+        for (record, _) in applied {
             self.ended.schedule(self.now, self.planner, record, true);
             self.source_nat.handle_record(record);
             self.connection_log.handle_peer_record(self.local, self.planner, self.forwarder, record);
@@ -206,6 +211,7 @@ impl Flows for OwnFlows<'_> {
     fn remove(&mut self, key: &FlowKey, created_at: u64, min_idle_ms: u32) -> bool {
         let logged = if self.planner.logs(key) { self.forwarder.get(key) } else { None };
         let is_removed = self.change().remove(key, created_at, Duration::from_millis(min_idle_ms.into()));
+        self.changed.note([*key]);
         if is_removed
             && let Some(record) = logged
             && owner(&*self.planner.rows.current(), &record) == Some(self.local)

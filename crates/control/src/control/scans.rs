@@ -284,7 +284,12 @@ impl Control {
             }
             Action::Transfer(transfer) => self.begin_transfer(now, transfer),
             Action::CompareSoon => self.scans.repair.compare_soon(now),
-            Action::Report(event) => self.events.push_back(event),
+            Action::Report(event) => {
+                if matches!(event, Event::Discarded(..)) {
+                    self.changed.note_unknown();
+                }
+                self.events.push_back(event);
+            }
         }
     }
 }

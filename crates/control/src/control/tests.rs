@@ -28,6 +28,7 @@ use crate::planner::PlannerSettings;
 
 mod balance;
 mod cache_recovery;
+mod changed_flows;
 mod clock_skew;
 mod connection_log;
 mod dormant_flows;

@@ -341,6 +341,7 @@ impl Member {
             lease,
             checks,
             completed_handshakes: core.completed_handshakes().clone(),
+            changed_flows: core.changed_flows().clone(),
             routes,
             advertiser,
             kubernetes: ArcSwapOption::empty(),

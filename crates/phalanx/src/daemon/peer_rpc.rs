@@ -75,7 +75,8 @@ requests! {
     /// Asks which VIPs the receiver can advertise. It is sent only to members that gossip an offer.
     Offer() -> phalanx_advertise::Offer;
     /// Asks for the receiver's connection counts, given the IDs of the members that send none. Since version 0.3.
-    Usage(Vec<u32>) -> phalanx_status::Report;
+    /// Since version 0.9, it also says whether the receiver may count incrementally.
+    Usage(Vec<u32>, Appended<bool>) -> phalanx_status::Report;
     /// Synchronizes the service catalog. It is sent only to members that gossip a catalog.
     Catalog(phalanx_services::CatalogRequest) -> Opaque;
     /// Asks for the receiver's share of a selection of connections, given the IDs of the members that send none. The
@@ -418,7 +419,7 @@ mod tests {
             (Overrides::from(WireOverrides::default()).encode(), &[3, 0, 0, 0, 0, 0, 0]),
             (Votes(Vec::new()).encode(), &[4, 0]),
             (Offer().encode(), &[5]),
-            (Usage(vec![9]).encode(), &[6, 1, 9]),
+            (Usage(vec![9], Appended(true)).encode(), &[6, 1, 9, 1]),
             (NatReplies().encode(), &[9]),
             (CheckResults().encode(), &[10]),
             (Problems().encode(), &[11]),
@@ -442,5 +443,13 @@ mod tests {
             |bytes: &[u8]| OverridesReply::decode(bytes.to_vec()).map(|reply| reply.not_stored.0);
         assert_eq!(not_stored(&[0]), Ok(None));
         assert_eq!(not_stored(&[0, 0, 1, 1, b'x', 0]), Ok(Some("x".to_owned())));
+    }
+
+    #[test]
+    fn earlier_versions_ask_for_exact_counts_and_ignore_the_choice() {
+        let Usage(absent, Appended(is_incremental)) = postcard::from_bytes(&[1, 9]).unwrap();
+        assert_eq!((absent, is_incremental), (vec![9], false));
+        let current = postcard::to_stdvec(&Usage(vec![9], Appended(true))).unwrap();
+        assert_eq!(postcard::from_bytes::<Vec<u32>>(&current), Ok(vec![9]));
     }
 }

@@ -9,7 +9,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use phalanx_advertise::{Advertisements, Advertiser, BgpSpeaker, Routes};
 use phalanx_config::{BackendSpec, EffectiveServices, ServiceSpec, counted};
 use phalanx_control::overrides::Overrides;
-use phalanx_control::{CompletedHandshakes, Control, TableRanking};
+use phalanx_control::{ChangedFlows, CompletedHandshakes, Control, TableRanking};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{BackendId, MemberId, Record};
 use phalanx_forwarder::ServiceKey;
@@ -178,6 +178,8 @@ pub(crate) struct DaemonState {
     pub checks: HealthStatusHandle,
     /// The handshakes that the control task has seen complete.
     pub completed_handshakes: CompletedHandshakes,
+    /// The flows that have changed since the last count.
+    pub changed_flows: ChangedFlows,
     /// The kernel routes that advertise the VIPs, if `member.route_table` is set.
     pub routes: Option<Routes>,
     /// The BGP speaker.

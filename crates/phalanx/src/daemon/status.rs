@@ -31,6 +31,7 @@ mod connections;
 mod doctor;
 mod explain;
 mod explain_decision;
+mod flow_counter;
 mod forecast;
 pub(super) mod handshake_problems;
 mod handshakes;
@@ -173,8 +174,15 @@ impl AdminSource for Source {
     }
 
     async fn services(self: Arc<Self>, freshness: Freshness) -> Services {
-        let (totals, others) =
-            tokio::join!(self.queries.counter.totals(freshness), self.describe_other_sites(freshness));
+        let counter = &self.queries.counter;
+        let totals = async {
+            match freshness {
+                // `drain --wait` of every version ends by this response.
+                Freshness::Current => counter.exact_totals().await,
+                Freshness::Recent => counter.totals(freshness).await,
+            }
+        };
+        let (totals, others) = tokio::join!(totals, self.describe_other_sites(freshness));
         run_blocking(move || {
             let mut services = self.show_services(totals.as_deref(), &others);
             if let Some(totals) = &totals {

@@ -118,7 +118,7 @@ impl Daemon for CatalogDaemon {
         }
         let asked = Instant::now();
         while asked.elapsed() < COUNT_TIMEOUT {
-            let totals = self.counter.totals(Freshness::Current).await?;
+            let totals = self.counter.exact_totals().await?;
             let coverage = totals.coverage(Instant::now());
             // A count from before the request may lack a connection that the operator has just seen.
             let is_complete = coverage.complete

@@ -1,44 +1,30 @@
 //! Takes the cluster-wide count of connections and rates, and answers the peers that take one.
 //!
-//! The totals are collected only on request. Flow tables are scanned on the blocking pool, never by the control task.
+//! The totals are collected only on request. Flow tables are counted on the blocking pool, never by the control task.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use phalanx_admin::{Freshness, Rates};
 use phalanx_flow::MemberId;
-use phalanx_forwarder::{FlowClass, RowSet};
-use phalanx_status::{ClusterTotals, ClusterTrend, FlowCounts, Report};
+use phalanx_status::{ClusterTotals, ClusterTrend, Report};
 
+use super::flow_counter::{Count, Counting, FlowCounter};
 use super::handshakes::HandshakeCounter;
-use super::services::{BackendFlows, service_directory};
 use super::shared_query::SharedQuery;
 use super::traffic::Sampler;
 use super::{MemberHandle, lock, run_blocking};
-use crate::daemon::peer_rpc::{self, Responder};
+use crate::daemon::peer_rpc::{self, Appended, Responder};
 use crate::daemon::peers::REQUEST_TIMEOUT;
-
-/// A scan is reused for 20 times its duration, within these bounds.
-const SCAN_REUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(2));
-
-/// The result of one scan of the flow table.
-pub(super) struct Scan {
-    began: Instant,
-    reused_until: Instant,
-    /// The digest of the membership view during this flow table scan. See [`Report::settled_view`].
-    settled_view: Option<u64>,
-    /// The number of flow records per backend, in any role and state.
-    pub(super) flows: Arc<BackendFlows>,
-    pub(super) counts: FlowCounts,
-}
 
 /// The latest connection counts, cached for the admin API.
 pub(in crate::daemon) struct Counter {
     pub(super) member: Arc<MemberHandle>,
     traffic: Arc<Sampler>,
     handshakes: Arc<HandshakeCounter>,
-    scan: Mutex<Option<Arc<Scan>>>,
-    totals: SharedQuery<ClusterTotals>,
+    flows: Mutex<FlowCounter>,
+    /// The totals, and how the members were asked to count.
+    totals: SharedQuery<(Arc<ClusterTotals>, Counting)>,
     trend: Mutex<ClusterTrend>,
     reply_trend: Mutex<ClusterTrend>,
 }
@@ -53,45 +39,22 @@ impl Counter {
             member,
             traffic,
             handshakes,
-            scan: Mutex::default(),
+            flows: Mutex::default(),
             totals: SharedQuery::default(),
             trend: Mutex::default(),
             reply_trend: Mutex::default(),
         }
     }
 
-    /// Scans the flow table, unless that was done a moment ago. Blocks.
-    pub(super) fn scan(&self) -> Arc<Scan> {
-        let mut latest = lock(&self.scan);
-        let began = Instant::now();
-        if let Some(scan) = latest.as_ref().filter(|scan| began < scan.reused_until) {
-            return Arc::clone(scan);
-        }
-        let status = self.member.shared.status.load_full();
-        let mut flows = BackendFlows::new();
-        let mut counts = FlowCounts::default();
-        let services = service_directory(&status);
-        self.member.forwarder.visit(&RowSet::All, &mut |record| {
-            let service = services.key_of(record);
-            if FlowClass::of(record, None) != FlowClass::Dormant {
-                *flows.entry((service, record.backend)).or_default() += 1;
-            }
-            counts.add(self.member.local, service, record, status.holders(record));
-        });
-        let scan = Scan {
-            began,
-            reused_until: Instant::now() + (began.elapsed() * 20).clamp(SCAN_REUSE.0, SCAN_REUSE.1),
-            settled_view: status.settled_view(),
-            flows: Arc::new(flows),
-            counts,
-        };
-        Arc::clone(latest.insert(Arc::new(scan)))
+    /// Counts this member's own records, for display. Blocks.
+    pub(super) fn own_count(&self) -> Arc<Count> {
+        lock(&self.flows).count(&self.member, Counting::Incremental)
     }
 
     /// Builds this member's report, given the members that send none. Blocks.
-    fn usage_report(&self, absent: &[MemberId]) -> Report {
-        let scan = self.scan();
-        let mut backends = scan.counts.share(absent);
+    fn usage_report(&self, absent: &[MemberId], counting: Counting) -> Report {
+        let count = lock(&self.flows).count(&self.member, counting);
+        let mut backends = count.counts.share(absent);
         for (backend, rates) in self.traffic.meter.rates() {
             backends.entry(backend).or_default().rates = rates;
         }
@@ -103,8 +66,8 @@ impl Counter {
             dormant: with_dormant.map(|(backend, counts)| (*backend, counts.dormant)).collect(),
             openings: backends.iter().map(|(backend, counts)| (*backend, counts.openings)).collect(),
             uptime_ms: self.member.uptime_ms(),
-            age_ms: scan.began.elapsed().as_millis() as u64,
-            settled_view: scan.settled_view,
+            age_ms: count.began.elapsed().as_millis() as u64,
+            settled_view: count.settled_view,
             backends,
             history: self.traffic.meter.history(),
             replies: self.traffic.meter.reply_rates(),
@@ -114,18 +77,36 @@ impl Counter {
     }
 
     /// Answers a peer's [`peer_rpc::Usage`] in the background.
-    pub(in crate::daemon) fn answer_usage(self: &Arc<Self>, absent: Vec<u32>, reply: Responder<Report>) {
+    pub(in crate::daemon) fn answer_usage(
+        self: &Arc<Self>,
+        request: peer_rpc::Usage,
+        reply: Responder<Report>,
+    ) {
+        let peer_rpc::Usage(absent, Appended(is_incremental)) = request;
+        let counting = if is_incremental { Counting::Incremental } else { Counting::Exact };
         let counter = Arc::clone(self);
         self.member.runtime.spawn_blocking(move || {
             let absent: Vec<MemberId> = absent.into_iter().map(MemberId).collect();
-            reply.send(&counter.usage_report(&absent));
+            reply.send(&counter.usage_report(&absent, counting));
         });
     }
 
-    /// Returns the latest totals, after collecting new ones if they are due. All waiting requests share those.
+    /// Returns the latest totals for display, after collecting new ones if they are due. All waiting requests share those.
     pub(super) async fn totals(self: &Arc<Self>, freshness: Freshness) -> Option<Arc<ClusterTotals>> {
-        let counter = Arc::clone(self);
-        self.totals.get(&self.member.runtime, freshness, async move { counter.collect_totals().await }).await
+        let collect = Arc::clone(self).collect_totals(Counting::Incremental);
+        let answer = self.totals.get(&self.member.runtime, freshness, collect).await?;
+        Some(Arc::clone(&answer.0))
+    }
+
+    /// Returns totals for which each member has scanned its flow table. A decision that can break connections needs these.
+    pub(super) async fn exact_totals(self: &Arc<Self>) -> Option<Arc<ClusterTotals>> {
+        let collect = || Arc::clone(self).collect_totals(Counting::Exact);
+        let mut answer = self.totals.get(&self.member.runtime, Freshness::Current, collect()).await?;
+        // The shared answer may be that of a request for display.
+        while answer.1 != Counting::Exact {
+            answer = self.totals.wait(&self.member.runtime, Duration::ZERO, collect()).await.1;
+        }
+        Some(Arc::clone(&answer.0))
     }
 
     /// The cluster's rates over the last minutes, up to the latest totals.
@@ -138,16 +119,19 @@ impl Counter {
         history
     }
 
-    async fn collect_totals(self: &Arc<Self>) -> ClusterTotals {
+    async fn collect_totals(self: Arc<Self>, counting: Counting) -> (Arc<ClusterTotals>, Counting) {
         let began = Instant::now();
         let status = self.member.shared.status.load_full();
         let ask = |id: MemberId, absent: Vec<MemberId>| {
-            let counter = Arc::clone(self);
+            let counter = Arc::clone(&self);
             async move {
                 if id == counter.member.local {
-                    return Ok(run_blocking(move || counter.usage_report(&absent)).await);
+                    return Ok(run_blocking(move || counter.usage_report(&absent, counting)).await);
                 }
-                let request = peer_rpc::Usage(absent.iter().map(|id| id.0).collect());
+                let request = peer_rpc::Usage(
+                    absent.iter().map(|id| id.0).collect(),
+                    Appended(counting == Counting::Incremental),
+                );
                 counter.member.ask_peer(id, request, REQUEST_TIMEOUT).await
             }
         };
@@ -161,6 +145,6 @@ impl Counter {
                 lock(&self.reply_trend).update(began, id, member.boot, report.reply_history);
             }
         }
-        totals
+        (Arc::new(totals), counting)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use phalanx_admin::{Done, Forecast, Freshness};
+use phalanx_admin::{Done, Forecast};
 use phalanx_config::counted;
 use phalanx_control::overrides::Subject;
 use phalanx_flow::MemberId;
@@ -38,7 +38,7 @@ impl Rehearsal {
 async fn forecast(counter: Arc<Counter>, rehearsal: Rehearsal) -> Done {
     let handle = &counter.member;
     let Rehearsal { subjects, has_deadline, exits, mut warnings } = rehearsal;
-    let totals = counter.totals(Freshness::Current).await;
+    let totals = counter.exact_totals().await;
     warnings.extend(totals.iter().flat_map(|totals| totals.coverage(std::time::Instant::now()).warnings));
     let status = handle.shared.status.load_full();
     let active = |subject: &Subject| match (subject, &totals) {

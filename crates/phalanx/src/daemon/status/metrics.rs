@@ -169,9 +169,9 @@ impl Source {
     }
 
     fn backend_samples(&self, status: &Status, totals: &Totals) -> Vec<Sample> {
-        let scan = self.queries.counter.scan();
-        let flows = &scan.flows;
-        let owned = scan.counts.share(&[]);
+        let count = self.queries.counter.own_count();
+        let flows = &count.flows;
+        let owned = count.counts.share(&[]);
         let traffic = by_backend(totals);
         let handshakes = lock(&self.queries.handshakes.ledger).totals();
         let mut samples = Vec::new();

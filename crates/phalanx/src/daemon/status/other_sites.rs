@@ -115,7 +115,7 @@ impl Source {
         }
         let done = self.act_here(Action::Drain(Order { dry_run: true, ..order.clone() })).await?;
         let site = order.site.as_deref().unwrap_or_default();
-        let totals = self.queries.counter.totals(Freshness::Current).await;
+        let totals = self.queries.counter.exact_totals().await;
         let status = self.member.shared.status.load();
         let mut members = status.cluster.members.iter().filter(|member| member.metadata.site == site);
         let is_counted =

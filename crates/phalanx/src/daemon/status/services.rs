@@ -1,7 +1,6 @@
 //! Builds the admin API's list of services and backends.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 
 use phalanx_admin::{BackendHealth, BackendStatus, Override, ServiceStatus, Services};
 use phalanx_flow::BackendId;
@@ -140,7 +139,7 @@ impl Source {
 
     pub(super) fn show_services(&self, totals: Option<&ClusterTotals>, others: &Description) -> Services {
         let status = self.member.shared.status.load();
-        let flows = Arc::clone(&self.queries.counter.scan().flows);
+        let count = self.queries.counter.own_count();
         let checks = self.member.shared.checks.statuses().into_iter();
         let checks = checks.map(|check| ((check.service, check.backend), check)).collect();
         let vips = self.member.shared.advertiser.current();
@@ -156,8 +155,14 @@ impl Source {
                 .iter()
                 .enumerate()
                 .map(|(index, service)| {
-                    let mut shown =
-                        self.service_status(&status, (index, service), &flows, &checks, &vips, &traffic);
+                    let mut shown = self.service_status(
+                        &status,
+                        (index, service),
+                        &count.flows,
+                        &checks,
+                        &vips,
+                        &traffic,
+                    );
                     shown.takeover = takeover(&status, service, totals);
                     let has_local_sites = status.configured.has_local_sites();
                     // Sites that share a row table are not asked, but report their failed backends as problems.

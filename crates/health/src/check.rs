@@ -12,7 +12,7 @@ use super::check_failure::CheckFailure;
 use super::network::Network;
 use super::tls::{self, Application, Curves};
 use crate::{dns, exchange, grpc, http, mysql, postgres, response_check};
-use phalanx_config::{DnsQuery, HealthKind};
+use phalanx_config::{DnsQuery, ExpectedResponse, HealthKind, HttpMethod};
 
 /// The time limits of a check.
 #[derive(Clone, Copy, Debug)]
@@ -44,14 +44,12 @@ pub(super) async fn check<S: AsyncRead + AsyncWrite + Unpin, F: Future<Output = 
             }
             HealthKind::Http { tls: is_tls, method, path, host: configured, expect } => {
                 let host = configured.as_deref().unwrap_or(host);
-                let verify = |response| response_check::verify(response, expect, deadline);
-                let verdict = if *is_tls {
+                if *is_tls {
                     let stream = Box::pin(connect_tls(&connect, host, Application::Http1)).await?;
-                    Box::pin(http::exchange(stream, *method, host, path, verify)).await
+                    Box::pin(check_http(stream, *method, host, path, expect, deadline)).await
                 } else {
-                    Box::pin(http::exchange(connect().await?, *method, host, path, verify)).await
-                };
-                verdict.map_err(CheckFailure::Http)?
+                    Box::pin(check_http(connect().await?, *method, host, path, expect, deadline)).await
+                }
             }
             HealthKind::Grpc { tls: is_tls, service, host: configured } => {
                 let host = configured.as_deref().unwrap_or(host);
@@ -83,6 +81,18 @@ pub(super) async fn check<S: AsyncRead + AsyncWrite + Unpin, F: Future<Output = 
     };
     // The steps are polled before the timer, so an incomplete reply can be quoted at the same deadline.
     tokio::time::timeout_at(deadline, steps).await.unwrap_or(Err(CheckFailure::Timeout(limits.whole)))
+}
+
+async fn check_http(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    method: HttpMethod,
+    host: &str,
+    path: &str,
+    expected: &ExpectedResponse,
+    deadline: Instant,
+) -> Result<(), CheckFailure> {
+    let response = http::request(stream, method, host, path).await.map_err(CheckFailure::Http)?;
+    response_check::verify(response, expected, deadline).await
 }
 
 /// Connects with TLS, and again with more curves if the server accepts none of the first offer.
@@ -117,7 +127,7 @@ pub(super) async fn within(
 mod tests {
     use std::net::SocketAddr;
 
-    use phalanx_config::{Exchange, ExpectedReply, ExpectedResponse, HttpMethod, Payload};
+    use phalanx_config::{Exchange, ExpectedReply, Payload};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpListener, TcpStream};
 

@@ -19,7 +19,7 @@ use std::task::{Context, Poll, ready};
 use phalanx_config::Protocol;
 use smoltcp::socket::tcp::{RecvError, Socket, State};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep};
 
 use super::ports::{Port, Ports};
 use super::tcp_stack::{Stack, Transmit};
@@ -71,8 +71,15 @@ impl Connection {
 
     /// Sends the packets that are due, and has the task woken when more are.
     fn flush(&mut self, context: &mut Context<'_>) {
-        self.timer = self.stack.flush().map(|delay| Box::pin(tokio::time::sleep(delay)));
-        if self.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(context).is_ready()) {
+        let Some(delay) = self.stack.flush() else {
+            self.timer = None;
+            return;
+        };
+        // Postponing a timer costs less than registering another.
+        let deadline = Instant::now() + delay;
+        let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
+        timer.as_mut().reset(deadline);
+        if timer.as_mut().poll(context).is_ready() {
             context.waker().wake_by_ref();
         }
     }

@@ -39,7 +39,6 @@ mod mysql;
 mod network;
 mod ports;
 mod postgres;
-mod request_first;
 mod response_check;
 mod schedule;
 mod script;

@@ -1,15 +1,13 @@
 //! Compares an HTTP response with what a check expects. The body is examined as it arrives, and is not stored.
 
-use std::io;
 use std::time::Duration;
 
-use http_body_util::BodyExt as _;
-use hyper::Response;
-use hyper::body::Incoming;
 use phalanx_config::{ExpectedResponse, shown};
+use tokio::io::AsyncRead;
 use tokio::time::Instant;
 
 use super::check_failure::CheckFailure;
+use super::http::Response;
 
 /// The most bytes of a body that a check reads, so that an endless response cannot occupy the checks' thread.
 const MAX_BODY: usize = 1 << 20;
@@ -24,39 +22,42 @@ const MAX_REST: usize = 16 << 10;
 
 /// Checks the status and the body. The rest of a short body is read too, but it changes no verdict.
 pub(super) async fn verify(
-    response: Response<Incoming>,
+    mut response: Response<impl AsyncRead + Unpin>,
     expected: &ExpectedResponse,
     deadline: Instant,
 ) -> Result<(), CheckFailure> {
-    let found = response.status().as_u16();
-    let mut body = response.into_body();
-    let verdict = judge(found, &mut body, expected).await;
-    let _ = tokio::time::timeout_at(deadline.min(Instant::now() + REST_WITHIN), discard_rest(body)).await;
+    let verdict = judge(&mut response, expected).await;
+    if !response.is_complete() {
+        let _ =
+            tokio::time::timeout_at(deadline.min(Instant::now() + REST_WITHIN), discard_rest(response)).await;
+    }
     verdict
 }
 
 /// Reads as much of the body as is needed to decide.
-async fn judge(found: u16, body: &mut Incoming, expected: &ExpectedResponse) -> Result<(), CheckFailure> {
+async fn judge(
+    response: &mut Response<impl AsyncRead + Unpin>,
+    expected: &ExpectedResponse,
+) -> Result<(), CheckFailure> {
+    let found = response.status;
     if !expected.statuses.contains(found) {
         return Err(CheckFailure::Status { found, expected: expected.statuses.clone() });
     }
     let mut scan = BodyScan::new(expected);
     while scan.needs_more()
-        && let Some(frame) = body.frame().await
+        && let Some(data) = response.read().await.map_err(CheckFailure::Http)?
     {
-        if let Some(data) = frame.map_err(|error| CheckFailure::Http(io::Error::other(error)))?.data_ref() {
-            scan.push(data);
-        }
+        scan.push(data);
     }
     scan.mismatch().map_or(Ok(()), |reason| Err(CheckFailure::Content(reason)))
 }
 
-async fn discard_rest(mut body: Incoming) {
+async fn discard_rest(mut response: Response<impl AsyncRead + Unpin>) {
     let mut length = 0;
     while length < MAX_REST
-        && let Some(Ok(frame)) = body.frame().await
+        && let Ok(Some(data)) = response.read().await
     {
-        length += frame.data_ref().map_or(0, |data| data.len());
+        length += data.len();
     }
 }
 

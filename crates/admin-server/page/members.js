@@ -2,7 +2,7 @@
 
 import * as model from "./model.js";
 import { sitesInUse, siteState } from "./sites.js";
-import { badge, cell, controls, notes, verbs } from "./table.js";
+import { badge, cell, controls, notes, occupancyCell, verbs } from "./table.js";
 import { element } from "./dom.js";
 import { abbreviate, compareNames, roughDuration } from "./units.js";
 
@@ -33,6 +33,7 @@ import { abbreviate, compareNames, roughDuration } from "./units.js";
  * @property {{ tone: Tone, text: string }} state
  * @property {number | null} share
  * @property {number | null} flows the active connections that it owns
+ * @property {import('./api').Occupancy | undefined} flowTable
  * @property {string} version
  * @property {number | null} uptime_ms
  * @property {number | null} losses
@@ -78,6 +79,7 @@ function rows({ members, status, label }) {
       state: model.memberState(member, members),
       share: member.rows_owned / Math.max(1, allRows(member.site)),
       flows: reports.get(member.id)?.usage?.active ?? null,
+      flowTable: reports.get(member.id)?.flow_table,
       version: member.version,
       uptime_ms: reports.get(member.id)?.uptime_ms ?? null,
       losses: hasBackups ? member.unprotected_flows : null,
@@ -95,6 +97,7 @@ function rows({ members, status, label }) {
       state: { tone: /** @type {Tone} */ ("bad"), text: `lost ${roughDuration(gone.lost_ms)} ago` },
       share: null,
       flows: null,
+      flowTable: undefined,
       version: "",
       uptime_ms: null,
       losses: null,
@@ -133,7 +136,7 @@ export function memberTable(snapshot, filter) {
   const groups = [undefined, ...sites].flatMap((site) => {
     const group = shown.filter((row) => sites.find(({ name }) => name === row.site) === site);
     const heading = site !== undefined && element("tr", { class: "site-heading" },
-      element("th", { scope: "rowgroup", colspan: "8" }, `Site ${site.name} `, badge(siteState(site))));
+      element("th", { scope: "rowgroup", colspan: "9" }, `Site ${site.name} `, badge(siteState(site))));
     return group.length === 0 ? [] : [element("tbody", { key: site?.name ?? false }, heading, ...group.flatMap((row) => memberRow(row, snapshot.label)))];
   });
   return [element(
@@ -142,6 +145,7 @@ export function memberTable(snapshot, filter) {
     element("thead", {}, element("tr", {}, head("name", "Member"), head("site", "Site"), head("state", "State"),
       element("th", { scope: "col", class: "unsorted" }, "Version"),
       head("share", "Share", "number"), head("flows", "Active", "number"), head("losses", "No backup", "number"),
+      element("th", { scope: "col", class: "number" }, "Flow table"),
       element("th", { scope: "col" }, element("span", { class: "visually-hidden" }, "Actions")))),
     ...groups,
   )];
@@ -168,11 +172,12 @@ function memberRow(row, label) {
     share,
     cell("Active", row.flows),
     cell("No backup", row.losses),
+    occupancyCell("Flow table", row.flowTable),
     (member === null ? element("td", { class: "controls" })
       : controls(`member ${row.name}`, { "data-member": String(row.id) }, [...verbs(member), ...(row.isLocal ? [/** @type {const} */ ("leave")] : [])])),
   );
   const answers = row.answers.length > 0 ? `answers ${protocol} for ${abbreviate(row.answers)}` : "";
   const remarks = [answers, ...row.peerings];
   const overrides = [row.siteDrain && `site ${row.site}: ${row.siteDrain}`, model.overridden(member?.overridden ?? null, label)];
-  return [shown, ...notes(String(row.id), 8, remarks.filter(Boolean).join("; "), overrides.filter(Boolean).join("; "))];
+  return [shown, ...notes(String(row.id), 9, remarks.filter(Boolean).join("; "), overrides.filter(Boolean).join("; "))];
 }

@@ -1,7 +1,7 @@
 // Renders a service's settings and backends, on its own page.
 
 import * as model from "./model.js";
-import { actionButton, badge, cell, controls, heads, notes, rateCell, verbs } from "./table.js";
+import { actionButton, badge, cell, controls, heads, notes, occupancyCell, rateCell, verbs } from "./table.js";
 import { element } from "./dom.js";
 import { counted, number } from "./units.js";
 
@@ -64,7 +64,8 @@ const RATES = /** @type {const} */ ([["New/s", "connections_per_second"], ["Pack
  */
 function backendTable({ label }, service, rows, totals) {
   const outcomes = service.protocol === "tcp" ? OUTCOMES : [];
-  const figures = ["Check", "Weight", "Active", "Half-open", ...[...outcomes, ...RATES].map(([title]) => title)];
+  const hasSources = service.method === "snat";
+  const figures = ["Check", "Weight", ...(hasSources ? ["Sources"] : []), "Active", "Half-open", ...[...outcomes, ...RATES].map(([title]) => title)];
   const head = heads(["Backend", "State"], figures, true);
   /** @param {model.Usage | undefined} usage */
   const usageCells = (usage) => [
@@ -87,13 +88,14 @@ function backendTable({ label }, service, rows, totals) {
           element("td", { class: "state-cell" }, badge(state)),
           element("td", { class: "number", "data-name": "Check" }, checkTime(backend.check_ms)),
           cell("Weight", backend.weight),
+          hasSources && occupancyCell("Sources", backend.sources),
           ...usageCells(backend.usage),
           controls(`${backend.name ?? key} of ${service.name}`, { "data-service": service.name, "data-backend": key }, backendVerbs(service, backend)),
         ),
         ...notes(key, head.length, remark || balanceRemark(backend), model.overridden(backend.overridden, label, service.source)),
       ];
     })),
-    totals !== undefined && element("tfoot", {}, element("tr", {}, element("th", { scope: "row" }, "Total"), element("td", { colspan: "3" }),
+    totals !== undefined && element("tfoot", {}, element("tr", {}, element("th", { scope: "row" }, "Total"), element("td", { colspan: hasSources ? "4" : "3" }),
       ...usageCells(totals), element("td", {}))),
   );
 }

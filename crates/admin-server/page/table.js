@@ -48,6 +48,18 @@ export function heads(texts, figures, hasActions = false) {
 export const cell = (name, value) => element("td", { class: "number", "data-name": name }, typeof value === "number" ? number(value) : "-");
 
 /**
+ * Renders how much of a capacity is in use, with a bar.
+ * @param {string} name
+ * @param {import('./api').Occupancy | undefined} occupancy
+ */
+export function occupancyCell(name, occupancy) {
+  if (occupancy === undefined) return cell(name, undefined);
+  const { used, max } = occupancy;
+  return element("td", { class: "number share", "data-name": name, "--share": Math.min(1, used / max).toFixed(4), title: `${number(used)} of ${number(max)}` },
+    `${short(used).join("")} of ${short(max).join("")}`);
+}
+
+/**
  * Renders a rate in short form.
  * @param {string} name
  * @param {number | undefined} value

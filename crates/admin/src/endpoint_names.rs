@@ -70,6 +70,7 @@ impl BackendStatus {
             pinned_clients: None,
             flows: 0,
             usage: None,
+            sources: None,
             traffic: None,
             overridden: None,
         }

@@ -70,8 +70,8 @@ pub use member_names::{FIRST_DERIVED_ID, MemberNames};
 pub use metrics::{Metric, MetricKind, Sample};
 pub use orders::{Actions, Done, Forecast, ForgetOrder, LeaveOrder, Order};
 pub use overview::{
-    DropCount, InterfaceHook, MemberOverview, OverrideStatus, Overview, Reload, ReloadTrigger,
-    UnhealthyBackend,
+    BackendSources, DropCount, InterfaceHook, MemberOverview, OverrideStatus, Overview, Reload,
+    ReloadTrigger, UnhealthyBackend,
 };
 pub use phalanx_forwarder::BackendKey;
 pub use problem::Problem;
@@ -86,4 +86,4 @@ pub use types::{
     LostMember, MemberStatus, Members, Override, Ranked, ServiceHealth, ServiceStatus, Services, SiteLink,
     SiteStatus, Traffic,
 };
-pub use types::{Coverage, Handshakes, Rates, Usage};
+pub use types::{Coverage, Handshakes, Occupancy, Rates, Usage};

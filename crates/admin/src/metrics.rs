@@ -57,6 +57,9 @@ metrics! {
     FLOWS = Gauge "phalanx_flows" ["state"] "Flows in the flow table, by state";
     /// It is as of the last scan for expired flows, which takes up to a minute in a large table.
     DORMANT_FLOWS = Gauge "phalanx_dormant_flows" [] "TCP flows in the flow table that no longer count as active: they have outlasted idle_timeout, or with source NAT their server seems to be gone";
+    /// With tc or XDP, each address family has a table of its own, and this is the fuller one.
+    FLOW_TABLE_USED = Gauge "phalanx_flow_table_used_records" [] "Records in the flow table, including closed and dormant flows";
+    FLOW_TABLE_MAX = Gauge "phalanx_flow_table_max_records" [] "The flow table's capacity (forwarder.max_flows)";
     /// A crash of this member would lose their records. Should return to zero within a second of any change.
     UNPROTECTED_FLOWS = Gauge "phalanx_unprotected_flows" [] "Flows whose backup has not acknowledged them";
     /// Members report about once per second.
@@ -106,6 +109,10 @@ metrics! {
     BACKEND_ACTIVE = Gauge "phalanx_backend_active_connections" ["service", "backend"] "Established connections to the backend that this member owns";
     /// It includes copies and closed connections.
     BACKEND_FLOWS = Gauge "phalanx_backend_flows" ["service", "backend"] "Flows to the backend in this member's flow table";
+    /// Sum over the members. Only backends with source NAT have it. Services with the same backend share its sources.
+    BACKEND_SOURCES_USED = Gauge "phalanx_backend_used_sources" ["backend"] "The backend's sources that are in use by flows that this member owns";
+    /// It applies to the whole cluster, so take the maximum over the members.
+    BACKEND_SOURCES_MAX = Gauge "phalanx_backend_max_sources" ["backend"] "The backend's capacity with source NAT";
     /// The service's previous load balancer counts as a backend.
     BACKEND_PACKETS = Counter "phalanx_backend_packets" ["service", "backend"] "Packets that this member forwarded to the backend";
     BACKEND_BYTES = Counter "phalanx_backend_bytes" ["service", "backend"] "Bytes that this member forwarded to the backend, in IP packets as the clients sent them";

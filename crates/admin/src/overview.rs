@@ -11,7 +11,7 @@ use crate::block_types::BlockStatus;
 use crate::catalog_types::CatalogStatus;
 use crate::problem_types::ClusterProblems;
 use crate::takeover_types::Takeover;
-use crate::types::{Coverage, Health, LostMember, Override, Rates, SiteStatus, Usage, VipStatus};
+use crate::types::{Coverage, Health, LostMember, Occupancy, Override, Rates, SiteStatus, Usage, VipStatus};
 
 /// The response of `/v1/status`: an overview of the member and its cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -81,6 +81,9 @@ pub struct Overview {
     /// with a NAT service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nat_replies: Option<u64>,
+    /// The backends with source NAT that have sources in use, the fullest first. Absent if there are none. Since version 0.9.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sources: Vec<BackendSources>,
     /// The result of the latest reload, or null if there has been none since the daemon started.
     pub last_reload: Option<Reload>,
     /// The whole cluster's connections and rates, or null if they have not been counted yet.
@@ -135,6 +138,20 @@ pub struct MemberOverview {
     pub uptime_ms: Option<u64>,
     /// The connections that the member owns and the traffic that it forwards, or null if it could not be asked.
     pub usage: Option<Usage>,
+    /// The records in the member's flow table, of its `forwarder.max_flows`. Absent if the member could not be asked, or runs a
+    /// version before 0.9.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flow_table: Option<Occupancy>,
+}
+
+/// The sources of a backend with source NAT.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BackendSources {
+    /// The backend's address and port.
+    #[schema(value_type = String)]
+    pub backend: BackendKey,
+    /// The sources that the whole cluster uses, for all services that have this backend.
+    pub sources: Occupancy,
 }
 
 /// A backend that fails its health checks.

@@ -407,6 +407,10 @@ pub struct BackendStatus {
     /// The connections and rates of the backend in the whole cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub usage: Option<Usage>,
+    /// With source NAT, the backend's sources that the whole cluster uses for all services. Absent if they have not been
+    /// counted. Since version 0.9.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sources: Option<Occupancy>,
     /// The service's traffic that this member forwarded to the backend.
     #[serde(default)]
     pub traffic: Option<Traffic>,
@@ -654,6 +658,21 @@ impl Usage {
     /// The connections that may still carry data: active, half-open and finishing ones.
     pub const fn unfinished(&self) -> u64 {
         self.active.saturating_add(self.half_open).saturating_add(self.finishing)
+    }
+}
+
+/// How much of a limited resource is in use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Occupancy {
+    /// The number in use.
+    pub used: u64,
+    /// The capacity. The number of sources in use can exceed it, while a growing share of the SYNs is dropped.
+    pub max: u64,
+}
+
+impl std::fmt::Display for Occupancy {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} of {}", self.used, self.max)
     }
 }
 

@@ -346,7 +346,9 @@ impl Forwarder for XdpForwarder {
         counters.table_full += self.table_full.load(Ordering::Relaxed);
         counters.events_lost += lock(&self.events).lost();
         let half_open_table = self.count(Kind::HalfOpen);
-        let flows = self.maps.flow_counts().iter().sum::<usize>() as u64;
+        let [ipv4, ipv6] = self.maps.flow_counts();
+        let flows = (ipv4 + ipv6) as u64;
+        counters.occupied = ipv4.max(ipv6) as u64;
         counters.dormant = self.dormant().min(flows);
         counters.flows = flows - counters.dormant + half_open_table.young;
         counters.half_open = half_open_table.all - half_open_table.young;

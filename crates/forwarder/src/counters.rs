@@ -172,6 +172,9 @@ pub struct Counters {
     pub flows: u64,
     /// Dormant flows, as the last scan for expired flows found them. A gauge.
     pub dormant: u64,
+    /// The records that count against the flow table's capacity. With a table for each address family, those of the fuller
+    /// one. A gauge.
+    pub occupied: u64,
     /// Half-open flows. A gauge.
     pub half_open: u64,
     /// Entries in the flow cache. A gauge.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::time::Instant;
 
-use phalanx_admin::{Coverage, Rates, Usage};
+use phalanx_admin::{Coverage, Occupancy, Rates, Usage};
 use phalanx_findings::ServiceBackend;
 use phalanx_flow::key::TCP;
 use phalanx_flow::{BackendId, FlowState, MemberId, Record};
@@ -110,6 +110,9 @@ pub struct Report {
     /// Like `history`, for the replies. Since version 0.7.
     #[serde(deserialize_with = "appended")]
     pub reply_history: Vec<WireRates>,
+    /// The records in the member's flow table, and its capacity. Since version 0.9.
+    #[serde(deserialize_with = "appended")]
+    pub flow_table: Option<(u64, u64)>,
 }
 
 impl Report {
@@ -131,6 +134,7 @@ pub struct ClusterTotals {
     replies: BTreeMap<ServiceKey, f64>,
     /// Each reporting member's uptime and totals.
     members: BTreeMap<MemberId, (u64, Counts)>,
+    flow_tables: BTreeMap<MemberId, Option<(u64, u64)>>,
     /// Each reporting member's observations of takeovers.
     takeovers: BTreeMap<MemberId, Observations>,
     coverage: Coverage,
@@ -187,6 +191,11 @@ impl Counts {
     /// The established connections, which [`Usage::active`] shows.
     pub const fn established(&self) -> u64 {
         self.active.saturating_sub(self.openings.half_open)
+    }
+
+    /// The records in any state.
+    pub(crate) const fn records(&self) -> u64 {
+        self.active.saturating_add(self.closing).saturating_add(self.dormant)
     }
 
     const fn add_records(&mut self, phase: Phase, records: u64) {
@@ -247,6 +256,7 @@ impl ClusterTotals {
             backends,
             replies,
             members: reports.received.iter().map(|(id, report)| (*id, totals(report))).collect(),
+            flow_tables: reports.received.iter().map(|(id, report)| (*id, report.flow_table)).collect(),
             takeovers: reports.received.iter().map(|(id, report)| (*id, report.takeovers.clone())).collect(),
             coverage: reports.coverage(&WORDING, |report| (report.age_ms, report.settled_view)),
             incomplete: reports.incomplete(|report| (report.age_ms, report.settled_view)),
@@ -292,6 +302,17 @@ impl ClusterTotals {
     /// A member's uptime in milliseconds, and its connection counts and traffic rates, if it reported them.
     pub fn member(&self, id: MemberId) -> Option<(u64, Usage)> {
         self.members.get(&id).map(|(uptime_ms, counts)| (*uptime_ms, counts.usage()))
+    }
+
+    /// How full a member's flow table is, if it reported that.
+    pub fn flow_table(&self, id: MemberId) -> Option<Occupancy> {
+        let (used, max) = (*self.flow_tables.get(&id)?)?;
+        Some(Occupancy { used, max })
+    }
+
+    /// The counts of each backend that has any.
+    pub const fn backends(&self) -> &BTreeMap<ServiceBackend, Counts> {
+        &self.backends
     }
 
     /// Returns each reporting member, with its observation of the takeover of `service` from `previous` if it has one.
@@ -407,6 +428,7 @@ mod tests {
             postcard::from_bytes(&of_0_3),
             Ok(Report { takeovers: takeovers.clone(), ..report.clone() })
         );
+        assert_eq!(report.flow_table, None);
         let of_0_5 = postcard::to_stdvec(&(&earlier, &takeovers, &openings)).unwrap();
         assert_eq!(postcard::from_bytes::<Report>(&of_0_5).unwrap().openings, openings);
         let dormant = BTreeMap::from([((WEB, address.into()), 4)]);

@@ -19,6 +19,7 @@ mod pause_monitor;
 pub mod problems;
 mod readiness;
 mod service_directory;
+pub mod sources;
 mod syn_flood;
 mod table_full;
 mod takeover;

@@ -54,6 +54,7 @@ pub fn member_overviews(members: &Members, totals: Option<&ClusterTotals>) -> Ve
             version: member.version.clone(),
             uptime_ms,
             usage,
+            flow_table: totals.and_then(|totals| totals.flow_table(MemberId(member.id))),
         }
     });
     overviews.collect()

@@ -162,6 +162,7 @@ impl AdminSource for Fake {
                 weight: 100,
                 version,
                 uptime_ms: Some(uptime_ms),
+                flow_table: Some(phalanx_admin::Occupancy { used: 86, max: 1_000 }),
                 usage: Some(usage()),
             }],
             lost: vec![LostMember {
@@ -199,6 +200,7 @@ impl AdminSource for Fake {
             takeovers: Vec::new(),
             drops: Vec::new(),
             nat_replies: None,
+            sources: Vec::new(),
             last_reload: Some(refused_reload()),
             usage: Some(usage()),
             coverage: Some(Coverage::default()),
@@ -319,6 +321,7 @@ impl AdminSource for Fake {
                     slow_start_percent: None,
                     pinned_clients: None,
                     flows: 7,
+                    sources: None,
                     usage: Some(usage()),
                     traffic: Some(Traffic {
                         packets: 3,

@@ -483,6 +483,15 @@ test("the cluster's rates have graphs of the last minutes", () => {
   assert.equal(all(trafficTiles(snapshot({ status: { usage: usage(0) } })), "svg").length, 0);
 });
 
+test("flow tables and sources are shown with their capacity", () => {
+  const now = snapshot();
+  const members = now.status.members.map((one) => ({ ...one, flow_table: { used: 412_000, max: 1_000_000 } }));
+  assert.match(text(memberTable({ ...now, status: { ...now.status, members } }, ALL)), / 10 0 412k of 1\.0M /);
+  const backends = [backend("10.0.2.1", { sources: { used: 300, max: 69_000 } })];
+  assert.match(text(pages(snapshot({ services: [service("web", backends, { method: "snat" })] }))), /Weight Sources Active .* 100 300 of 69k 5 /);
+  assert(!text(pages(now)).includes("Sources"));
+});
+
 test("members show their version and uptime, unless they cannot be asked", () => {
   assert.match(text(memberTable(snapshot(), ALL)), /active 0\.1\.0 up 3 days 33\.3 % 10 0/);
   const coverage = { age_ms: 0, complete: true, missing: [2], warnings: ["member 2 cannot be asked"] };

@@ -95,6 +95,11 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
     }
     out += &takeovers(&overview.takeovers);
 
+    if !overview.sources.is_empty() {
+        let lines: Vec<String> =
+            overview.sources.iter().map(|one| format!("{}: {}", one.backend, one.sources)).collect();
+        let _ = write!(out, "sources in use, by backend:\n{}", indented(&lines));
+    }
     let unhealthy = overview.unhealthy.iter().map(|backend| {
         let down = down(backend.down_since_ms, backend.reason.as_deref(), now_ms);
         format!("{} {}: {down}", backend.service, backend.key())
@@ -167,7 +172,9 @@ fn has_own_section(problem: &ClusterProblem, local: u32) -> bool {
 }
 
 fn members(overview: &Overview) -> String {
-    let head = ["member", "address", "state", "weight", "version", "uptime", "active", "name", "site"];
+    let head =
+        ["member", "address", "state", "weight", "version", "uptime", "active", "name", "site", "flow table"];
+    let site_column = head.len() - 2;
     let mut rows = vec![head.map(str::to_owned).to_vec()];
     for member in &overview.members {
         rows.push(vec![
@@ -180,6 +187,7 @@ fn members(overview: &Overview) -> String {
             member.usage.map_or_else(|| "?".to_owned(), |usage| usage.active.to_string()),
             dash(&member.name),
             dash(&member.site),
+            member.flow_table.map_or_else(|| "?".to_owned(), |table| table.to_string()),
         ]);
     }
     for lost in overview.lost.iter().filter(|lost| overview.members.iter().all(|member| member.id != lost.id))
@@ -187,11 +195,13 @@ fn members(overview: &Overview) -> String {
         let address = lost.address.map_or_else(|| "?".to_owned(), |address| address.to_string());
         let mut row =
             vec![lost.id.to_string(), address, format!("LOST {} ago", rough_duration(lost.lost_ms))];
-        row.resize(head.len() - 2, String::new());
-        rows.push([row, vec![lost.name.clone(), dash(&lost.site)]].concat());
+        row.resize(site_column - 1, String::new());
+        rows.push([row, vec![lost.name.clone(), dash(&lost.site), String::new()]].concat());
     }
     if overview.sites.len() < 2 {
-        rows.iter_mut().for_each(|row| row.truncate(head.len() - 1));
+        for row in &mut rows {
+            row.remove(site_column);
+        }
     }
     columns(&rows)
 }
@@ -322,8 +332,8 @@ version 0.3.0, xdp forwarder, up 1d 2h
 services: 1, backends: 1
 cluster connections: 5 active, 81 closing, 0 new per second
 
-member  address    state        weight  version  uptime  active  name
-1*      10.0.1.11  active       100     0.3.0    1d 2h   5       lb1
+member  address    state        weight  version  uptime  active  name  flow table
+1*      10.0.1.11  active       100     0.3.0    1d 2h   5       lb1   86 of 1000
 2       ?          LOST 5s ago
 
 VIP        advertised by
@@ -378,7 +388,12 @@ last reload: REFUSED 1m ago (SIGHUP or ConfigMap)
         assert!(!status(&overview).contains("dropped"), "a healthy member receives ICMP redirects");
         overview.drops.push(drops("source_not_allowed"));
         (overview.nat_replies, overview.vips[0].gateway) = (Some(7), true);
+        assert!(!status(&overview).contains("sources in use"));
+        let sources = phalanx_admin::Occupancy { used: 300, max: 69_000 };
+        overview.sources =
+            vec![phalanx_admin::BackendSources { backend: "10.0.2.21:80".parse().unwrap(), sources }];
         let text = status(&overview);
+        assert!(text.contains("sources in use, by backend:\n  10.0.2.21:80: 300 of 69000\n"), "{text}");
         let counters = "NAT replies translated by this member: 7\npackets dropped by this member: 12 source_not_allowed\n";
         assert!(text.contains(counters) && text.contains("192.0.2.1 (gateway)  member lb1"), "{text}");
     }

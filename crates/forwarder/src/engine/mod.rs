@@ -356,6 +356,7 @@ impl Engine {
             let dormant = shard.dormant.min(flows);
             counters.flows += (flows - dormant) as u64;
             counters.dormant += dormant as u64;
+            counters.occupied += flows as u64;
             counters.half_open += half_open as u64;
             counters.cached += cached as u64;
         }

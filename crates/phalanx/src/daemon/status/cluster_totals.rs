@@ -72,6 +72,7 @@ impl Counter {
             history: self.traffic.meter.history(),
             replies: self.traffic.meter.reply_rates(),
             reply_history: self.traffic.meter.reply_history(),
+            flow_table: Some((self.member.forwarder.counters().occupied, self.member.max_flows)),
             takeovers: lock(&self.traffic.takeovers).observations(),
         }
     }

@@ -30,6 +30,8 @@ pub(in crate::daemon) struct MemberHandle {
     pub(super) runtime: Handle,
     /// Whether backups have copies of the owners' records.
     pub(super) replication: bool,
+    /// `forwarder.max_flows`.
+    pub(super) max_flows: u64,
     /// `cluster.backups`.
     backups: usize,
     /// The start on the monotonic clock, which steps of the wall clock do not affect.
@@ -53,6 +55,7 @@ impl MemberHandle {
             requests,
             runtime: Handle::current(),
             replication: file.cluster.replication,
+            max_flows: file.forwarder.max_flows.into(),
             backups: file.cluster.backups as usize,
             running_since: Instant::now(),
         }

@@ -11,7 +11,7 @@ use phalanx_forwarder::counters::OUTCOME_NAMES;
 use phalanx_forwarder::{BackendKey, Counters, Drop, Totals, Traffic};
 use phalanx_status::{ClusterTotals, Counts};
 
-use super::services::removed;
+use super::services::{removed, source_use};
 use super::takeover::takeover;
 use super::traffic::by_backend;
 use super::{Source, Status, liveness_name, lock};
@@ -42,6 +42,8 @@ impl Source {
             ],
             1,
         );
+        push(&metrics::FLOW_TABLE_USED, &[], forwarder.occupied);
+        push(&metrics::FLOW_TABLE_MAX, &[], self.member.max_flows);
         push(&metrics::UNPROTECTED_FLOWS, &[], status.unprotected);
         let others = status.view.members.iter().filter(|member| member.id != self.member.local);
         let unprotected = status.unprotected + others.map(|member| member.metadata.unprotected).sum::<u64>();
@@ -244,6 +246,11 @@ impl Source {
             push(&metrics::SERVICE_FAIL_OPEN, &[&service.name], u64::from(open));
             let refuses = status.health.refuses(service.key()) && !phalanx_verdicts::expects_vacancy(service);
             push(&metrics::SERVICE_REFUSING, &[&service.name], u64::from(refuses));
+        }
+        for (backend, sources) in source_use(status, &owned) {
+            let backend = backend.to_string();
+            push(&metrics::BACKEND_SOURCES_USED, &[&backend], sources.used);
+            push(&metrics::BACKEND_SOURCES_MAX, &[&backend], sources.max);
         }
         let names: BTreeMap<_, _> =
             status.services.iter().map(|service| (service.key(), &service.name)).collect();

@@ -4,9 +4,10 @@ use std::time::Instant;
 
 use phalanx_admin::{AdminSource as _, ClusterProblems, InterfaceHook, Overview};
 use phalanx_flow::decide::Outcome;
-use phalanx_status::{ClusterTotals, overview};
+use phalanx_status::{ClusterTotals, overview, sources};
 
 use super::Source;
+use super::services::source_use;
 use crate::daemon::site_requests::Description;
 
 impl Source {
@@ -45,6 +46,9 @@ impl Source {
             takeovers: services.services.iter().filter_map(|service| service.takeover.clone()).collect(),
             drops: overview::drops(&counters),
             nat_replies: has_nat.then(|| counters.outcome(Outcome::NatReply)),
+            sources: totals
+                .map(|totals| sources::fullest_first(&source_use(&status, totals.backends())))
+                .unwrap_or_default(),
             last_reload: self.reloader.latest(),
             usage: totals.map(ClusterTotals::total),
             coverage: totals.map(|totals| totals.coverage(Instant::now())),

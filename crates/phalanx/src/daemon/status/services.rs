@@ -1,9 +1,9 @@
 //! Builds the admin API's list of services and backends.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
-use phalanx_admin::{BackendHealth, BackendStatus, Override, ServiceStatus, Services};
-use phalanx_flow::BackendId;
+use phalanx_admin::{BackendHealth, BackendStatus, Occupancy, Override, ServiceStatus, Services};
+use phalanx_flow::{BackendId, Method};
 
 use super::takeover::takeover;
 use super::traffic::Readings;
@@ -15,7 +15,7 @@ use phalanx_config::ServiceSpec;
 use phalanx_control::overrides::Subject;
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_forwarder::{BackendKey, ServiceKey};
-use phalanx_status::{ClusterTotals, ServiceDirectory};
+use phalanx_status::{ClusterTotals, Counts, ServiceBackend, ServiceDirectory, sources};
 use phalanx_verdicts::{BackendCheck, Health};
 
 /// Flows per service and backend.
@@ -75,6 +75,7 @@ impl Source {
                         .map(|_| status.pins.get(&(key, id)).copied().unwrap_or(0)),
                     flows: flows_to(&id),
                     usage: None,
+                    sources: None,
                     traffic: Some(traffic.to(key, id)),
                     overridden: status
                         .overridden(self.member.local, &Subject::Backend(key, backend.key()))
@@ -144,6 +145,7 @@ impl Source {
         let checks = checks.map(|check| ((check.service, check.backend), check)).collect();
         let vips = self.member.shared.advertiser.current();
         let traffic = self.queries.traffic.meter.read(self.member.forwarder.traffic());
+        let sources = totals.map(|totals| source_use(&status, totals.backends())).unwrap_or_default();
         let unreachable = self.queries.sites.unreachable();
         Services {
             coverage: None,
@@ -164,6 +166,11 @@ impl Source {
                         &traffic,
                     );
                     shown.takeover = takeover(&status, service, totals);
+                    if service.method == Method::Snat {
+                        for backend in &mut shown.backends {
+                            backend.sources = sources.get(&backend.key()).copied();
+                        }
+                    }
                     let has_local_sites = status.configured.has_local_sites();
                     // Sites that share a row table are not asked, but report their failed backends as problems.
                     let is_out_of_reach = status.configured.is_foreign(service)
@@ -179,6 +186,20 @@ impl Source {
                 .collect(),
         }
     }
+}
+
+/// Returns how many sources these connections take of each backend of this site's services with source NAT.
+pub(super) fn source_use(
+    status: &Status,
+    counts: &BTreeMap<ServiceBackend, Counts>,
+) -> BTreeMap<BackendKey, Occupancy> {
+    let mut backends = Vec::new();
+    for service in status.services.iter().filter(|service| service.method == Method::Snat) {
+        if let Some(prefix) = service.source {
+            backends.extend(service.backends.iter().map(|backend| ((service.key(), backend.key()), prefix)));
+        }
+    }
+    sources::by_backend(backends, counts)
 }
 
 /// Indexes the services by their VIP, protocol and ports.

@@ -57,6 +57,7 @@ mod superseded_events;
 mod table_shortage;
 mod terminated_backends;
 mod timers;
+mod transfer_offers;
 mod unconfirmed_flows;
 mod young_flows;
 
@@ -88,6 +89,7 @@ pub use source_nat::syn_retries::RetryCounters;
 pub use source_usage::SourceUsage;
 pub use stale_records::mark_all_stale;
 use table_shortage::TableShortage;
+use transfer_offers::Offers;
 pub use unconfirmed_flows::Recoveries;
 pub use young_flows::HALF_OPEN_PER_YOUNG_FLOW;
 use young_flows::YoungFlows;
@@ -245,7 +247,9 @@ pub struct Control {
     generation: u32,
     /// This member has lost its only peer, and has not marked its records as stale for that yet.
     is_survivor: bool,
+    /// Records are being transferred or offered.
     transferring: bool,
+    offers: Offers,
     change: Phase,
     preallocation: Preallocation,
     cache_snapshot: Option<CacheSnapshot>,
@@ -313,6 +317,7 @@ impl Control {
             generation: 0,
             is_survivor: false,
             transferring: false,
+            offers: Offers::default(),
             change: Phase::Idle,
             preallocation: Preallocation::default(),
             cache_snapshot: None,
@@ -567,11 +572,15 @@ impl Control {
             self.source_nat.probes.handle_restart(now, self.forwarder.timestamp());
         }
         if let Some(change) = change {
+            self.send_offered_records(now);
             self.switch(now, &change, planned_before.as_deref());
             self.scans.probes.rescan();
             self.scans.unconfirmed.rescan();
         } else if is_pending_view_gone {
             self.cancel_planned_change(now, planned_before.as_deref());
+        }
+        if planned.is_some() || self.view.pending.is_none() {
+            self.withdraw_offers(now);
         }
         if let Some(planned) = planned {
             self.send_ahead(now, &planned);
@@ -601,6 +610,7 @@ impl Control {
     /// Handles a new stream to `peer`.
     pub fn handle_connected(&mut self, now: Instant, peer: MemberId) {
         self.replicator.handle_connected(now, peer);
+        self.offers.handle_connected(peer);
         // Records are ordered by creation time, so each member follows a peer's clock that is ahead.
         self.replicator.send_clock(peer, self.forwarder.timestamp());
         // The pins go ahead of any transfer, so that the peer has them before it owns a row.
@@ -947,8 +957,9 @@ impl Control {
         };
         // After an overload, the new holders lack records until the catch-up scan has replayed them.
         let is_caught_up = !self.scans.catch_up.is_active();
-        let is_all_beyond_cut =
-            is_caught_up && self.replicator.transfers().all(|transfer| is_beyond_cut(transfer.to));
+        let is_all_beyond_cut = is_caught_up
+            && !self.offers.is_waiting()
+            && self.replicator.transfers().all(|transfer| is_beyond_cut(transfer.to));
         let progress = Input::Progress { done: !self.transferring && is_caught_up, acked, is_all_beyond_cut };
         let (phase, action) = self.change.after(now, progress);
         self.change = phase;

@@ -193,6 +193,11 @@ impl Replicator {
         self.holders(key, created_at)[0] == Some(self.config.local)
     }
 
+    /// Whether there is a stream to `peer`.
+    pub fn is_connected(&self, peer: MemberId) -> bool {
+        self.peers.get(&peer).is_some_and(|peer| peer.connected)
+    }
+
     /// The number of idle records that await the reply of another holder (owner or backup).
     pub fn waiting_idle(&self) -> usize {
         self.idle.len()

@@ -24,6 +24,7 @@ use phalanx_replication::{Digests, FlowVersion, Ranking, RowDigest, TransferPlan
 use super::Control;
 use super::row_summary::{RowSummary, is_compared, version_of};
 use super::scans::{Action, Context, Scan, Step};
+use super::transfer_offers::is_offer;
 
 /// Interval at which an owner compares its rows with their backups. It is a quarter of a tombstone's
 /// lifetime, so that a lost end is repeated before the record could return.
@@ -53,6 +54,8 @@ pub(super) struct Repair {
     pub(super) round: u64,
     asked: Vec<(MemberId, Digests)>,
     differing: BTreeMap<MemberId, BTreeSet<u32>>,
+    /// The rows that have matched so far in each peer's latest offer, with its round.
+    matching: BTreeMap<MemberId, (u64, Vec<u32>)>,
     scan: Option<Purpose>,
     /// The result of the last scan for digests, and the time until which it may be reused.
     summary: Option<(RowSummary, Instant)>,
@@ -182,11 +185,40 @@ impl Repair {
         }
     }
 
+    /// Replies to one part of an [offer](super::transfer_offers) with the rows whose records this member needs.
+    fn answer_offer(
+        &mut self,
+        context: &mut Context<'_>,
+        summary: &RowSummary,
+        from: MemberId,
+        digests: &Digests,
+    ) {
+        let theirs: BTreeMap<u32, RowDigest> =
+            digests.rows.iter().map(|&(row, count, sum)| (row, RowDigest { count, sum })).collect();
+        let ours = summary.digests(theirs.keys().copied(), false);
+        context.replicator.answer(from, digests.round, phalanx_replication::differing_rows(&ours, &theirs));
+        let earlier = self.matching.remove(&from).filter(|(round, _)| *round == digests.round);
+        let mut matching = earlier.map(|(_, rows)| rows).unwrap_or_default();
+        matching.extend(
+            ours.iter().filter(|&(row, digest)| theirs.get(row) == Some(digest)).map(|(row, _)| *row),
+        );
+        // Confirming reads the whole flow table, so it waits for the last part.
+        if digests.last >= context.planner.rows.current().row_count().saturating_sub(1) {
+            context.actions.push(Action::ConfirmRows(RowSet::from_rows(matching)));
+        } else {
+            self.matching.insert(from, (digests.round, matching));
+        }
+    }
+
     /// Compares each peer's queued digests with `summary`, and replies with the rows that differ.
     fn answer_digests(&mut self, context: &mut Context<'_>, summary: &RowSummary) {
         let local = context.settings.local;
         let table = context.planner.rows.current();
         for (from, digests) in std::mem::take(&mut self.asked) {
+            if is_offer(digests.round) {
+                self.answer_offer(context, summary, from, &digests);
+                continue;
+            }
             let range = digests.first..=digests.last;
             // A previous holder asks about any row that this member holds now. An owner asks about the rows in which
             // this member is its backup.

@@ -14,7 +14,7 @@ use std::ops::{Deref, DerefMut};
 use std::time::Instant;
 
 use phalanx_flow::{BackendId, FlowFlags, FlowState, Record, Upserted};
-use phalanx_forwarder::{Forwarder, STALE_AFTER, ScanCursor, ServiceKey};
+use phalanx_forwarder::{Forwarder, RowSet, STALE_AFTER, ScanCursor, ServiceKey};
 use phalanx_membership::View;
 use phalanx_replication::{Flows as _, Replicator, TransferPlan};
 
@@ -125,6 +125,8 @@ pub(super) enum Action {
     ReportSilence(ServiceKey, BackendId),
     /// Send these records to other members.
     Transfer(TransferPlan),
+    /// Trust the established flows of these rows again, because a peer has offered the same.
+    ConfirmRows(RowSet),
     /// Bring the next comparison of digests forward.
     CompareSoon,
     /// Report an event to the caller.
@@ -283,6 +285,7 @@ impl Control {
                 self.events.push_back(Event::HandshakesStalled(service, backend));
             }
             Action::Transfer(transfer) => self.begin_transfer(now, transfer),
+            Action::ConfirmRows(rows) => self.confirm_rows(&rows),
             Action::CompareSoon => self.scans.repair.compare_soon(now),
             Action::Report(event) => {
                 if matches!(event, Event::Discarded(..)) {

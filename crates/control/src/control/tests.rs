@@ -36,6 +36,7 @@ mod failed_backends;
 mod final_reset;
 mod handover;
 mod held_sources;
+mod late_restart;
 mod missing_member;
 mod nat_retention;
 mod overload;

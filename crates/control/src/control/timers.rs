@@ -10,7 +10,10 @@ const TASKS: [fn(&mut Control, Instant); 15] = [
     Control::read_counters_if_due,
     Control::update_plan_if_due,
     Control::run_scans,
-    Control::retransmit_if_due,
+    |control, now| {
+        control.advance_offers(now);
+        control.retransmit_if_due(now);
+    },
     Control::end_handover_if_due,
     Control::clear_stale_if_due,
     Control::sweep_if_due,

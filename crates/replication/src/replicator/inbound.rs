@@ -402,6 +402,14 @@ impl Replicator {
         }
     }
 
+    /// Treats `held` as if `peer` had acknowledged their transfer, which it does not need.
+    pub fn handle_held(&mut self, now: Instant, flows: &mut dyn Flows, peer: MemberId, held: &[FlowVersion]) {
+        self.advance(now);
+        for version in held {
+            self.note_held(flows, peer, *version);
+        }
+    }
+
     /// Forwards a newly applied record to the other holders, except its sender, because they may lack it too.
     ///
     /// This adds no traffic between owner and backups. It repairs records that moved while views differed, or while one

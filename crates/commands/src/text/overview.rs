@@ -1,19 +1,23 @@
 //! The output of `phalanx status` and `phalanx reload`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
 use phalanx_admin::{
-    BgpPeering, ClusterProblem, Code, InterfaceHook, MemberNames, Overview, Reload, ReloadTrigger, Takeover,
-    TakeoverState, VipStatus,
+    BgpPeering, ClusterProblem, Code, InterfaceHook, MemberNames, OverrideStatus, Overview, Reload,
+    ReloadTrigger, Takeover, TakeoverState, VipStatus,
 };
+use phalanx_config::counted;
 
 use super::on_call::{problem_count, problem_heading};
 use super::{columns, dash, down, now_ms, overridden, rough_duration};
 
 /// The most lines of one list, so that the status of a large site still fits on a screen or two.
 const MAX_LINES: usize = 12;
+
+/// The times of the overrides that one command sets differ by less, also in thousands of services.
+const SAME_TIME_MS: u64 = 5_000;
 
 /// Formats the overview as one screen.
 pub(crate) fn status(overview: &Overview) -> String {
@@ -105,14 +109,8 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
         format!("{} {}: {down}", backend.service, backend.key())
     });
     out += &list("unhealthy backends", unhealthy.collect());
-    let overrides = overview.overrides.iter().map(|set| {
-        let subject = match (&set.service, set.backend) {
-            (Some(service), Some(backend)) => format!("{service} {backend}"),
-            _ => format!("member {}", names.label(set.member.unwrap_or_default())),
-        };
-        let absent = if set.absent { " (absent)" } else { "" };
-        format!("{subject}{absent}: {}", overridden(&set.overridden, now_ms, &names))
-    });
+    let overrides = group_by_host(&overview.overrides);
+    let overrides = overrides.iter().map(|group| override_line(group, now_ms, &names));
     let sites = overview.drained_sites.iter();
     let sites = sites
         .map(|drained| format!("site {}: {}", drained.site, overridden(&drained.overridden, now_ms, &names)));
@@ -163,6 +161,54 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
         out += &list("warnings", warnings);
     }
     out
+}
+
+/// Groups the overrides that one command has set for a host in all its services.
+fn group_by_host(overrides: &[OverrideStatus]) -> Vec<Vec<&OverrideStatus>> {
+    let mut groups: Vec<Vec<&OverrideStatus>> = Vec::new();
+    for set in overrides {
+        match groups.iter_mut().find(|group| is_same_order(group[0], set)) {
+            Some(group) => group.push(set),
+            None => groups.push(vec![set]),
+        }
+    }
+    groups
+}
+
+/// Whether two overrides are for backends on one host, and differ in nothing that the status shows.
+fn is_same_order(one: &OverrideStatus, other: &OverrideStatus) -> bool {
+    let is_same_host =
+        one.backend.zip(other.backend).is_some_and(|(one, other)| one.address == other.address);
+    let is_near = |one: Option<u64>, other: Option<u64>| match (one, other) {
+        (Some(one), Some(other)) => one.abs_diff(other) <= SAME_TIME_MS,
+        _ => one == other,
+    };
+    let (ours, theirs) = (&one.overridden, &other.overridden);
+    is_same_host
+        && one.absent == other.absent
+        && (&ours.says, &ours.author, ours.member) == (&theirs.says, &theirs.author, theirs.member)
+        && is_near(Some(ours.at_ms), Some(theirs.at_ms))
+        && is_near(ours.ends_in_ms, theirs.ends_in_ms)
+        && is_near(ours.resets_in_ms, theirs.resets_in_ms)
+}
+
+/// Describes one of the groups of [`group_by_host`].
+fn override_line(group: &[&OverrideStatus], now_ms: u64, names: &MemberNames) -> String {
+    let first = group[0];
+    let subject = match (&first.service, first.backend) {
+        (Some(service), Some(backend)) if group.len() == 1 => format!("{service} {backend}"),
+        (_, Some(backend)) => {
+            let services: BTreeSet<_> = group.iter().map(|set| &set.service).collect();
+            format!("host {} in {}", backend.address, counted(services.len(), "service", "services"))
+        }
+        (_, None) => format!("member {}", names.label(first.member.unwrap_or_default())),
+    };
+    let mut shown = first.overridden.clone();
+    if group.iter().any(|set| set.overridden.file != shown.file) {
+        shown.file = None;
+    }
+    let absent = if first.absent { " (absent)" } else { "" };
+    format!("{subject}{absent}: {}", overridden(&shown, now_ms, names))
 }
 
 /// Returns true if another section of the status of member `local` shows the problem.
@@ -223,8 +269,7 @@ fn vips(overview: &Overview, names: &MemberNames) -> String {
         });
     }
     let row = |vips: &&[VipStatus]| {
-        let ways: std::collections::BTreeSet<String> =
-            vips.iter().map(|vip| advertisers(vip, names)).collect();
+        let ways: BTreeSet<String> = vips.iter().map(|vip| advertisers(vip, names)).collect();
         vec![name(&vips[0]), Vec::from_iter(ways).join(", ")]
     };
     let mut rows = vec![vec!["VIP".to_owned(), "advertised by".to_owned()]];
@@ -367,6 +412,36 @@ last reload: REFUSED 1m ago (SIGHUP or ConfigMap)
             text.contains("no member") && text.contains("and 988 more") && text.lines().count() < 40,
             "{text}"
         );
+    }
+
+    #[tokio::test]
+    async fn drained_host_takes_one_line() {
+        let drain = |service: &str, backend: &str, at_ms| OverrideStatus {
+            service: Some(service.to_owned()),
+            backend: Some(backend.parse().unwrap()),
+            member: None,
+            absent: false,
+            overridden: phalanx_admin::Override {
+                says: "drain".into(),
+                file: Some(format!("weight {at_ms}")),
+                author: "alice".into(),
+                member: 1,
+                at_ms,
+                ends_in_ms: None,
+                resets_in_ms: None,
+            },
+        };
+        let mut overview = Arc::new(Fake { ready: true }).overview(Freshness::Current).await;
+        overview.overrides =
+            (0..200).map(|n| drain(&format!("s{n}"), &format!("10.0.2.21:{}", 8000 + n), n)).collect();
+        overview.overrides.extend([drain("web", "10.0.2.22", 0), drain("mail", "10.0.2.21", 240_000)]);
+        let expected = "overrides: 3
+  host 10.0.2.21 in 200 services: drain, set by alice on member lb1 5m ago
+  web 10.0.2.22: drain, set by alice on member lb1 5m ago; the configured value is weight 0
+  mail 10.0.2.21: drain, set by alice on member lb1 1m ago; the configured value is weight 240000
+";
+        let text = status_at(&overview, 300_000);
+        assert!(text.contains(expected), "{text}");
     }
 
     #[test]

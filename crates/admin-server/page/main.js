@@ -56,7 +56,7 @@ const top = new Feed(RARE, (body) => JSON.parse(body), show);
 const connections = new Feed(RARE, (body) => JSON.parse(body), show);
 
 /** @type {import('./members.js').Filter} */
-const filter = { words: "", problemsOnly: false, order: "name", reverse: false, page: 0 };
+const filter = { words: "", problemsOnly: false, order: "name", reverse: false, serviceOrder: "State", page: 0 };
 
 /** The client that the operator has submitted as a filter for the connections. */
 let client = "";
@@ -233,8 +233,10 @@ byId("member-table").addEventListener("click", (event) => {
 });
 byId("service-list").addEventListener("click", (event) => {
   const page = dataOf(event)["page"];
-  if (page === undefined) return;
-  filter.page = Number(page);
+  const order = dataOf(event)["order"];
+  if (page === undefined && order === undefined) return;
+  filter.serviceOrder = order ?? filter.serviceOrder;
+  filter.page = Number(page ?? 0);
   show();
 });
 for (const id of ["event-kinds", "top-grouping", "connection-state"]) byId(id).addEventListener("change", show);

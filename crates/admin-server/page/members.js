@@ -19,6 +19,7 @@ import { abbreviate, compareNames, roughDuration } from "./units.js";
  * @property {boolean} problemsOnly show only rows with problems
  * @property {Order} order the sort key for members
  * @property {boolean} reverse reverse the sort order
+ * @property {string} serviceOrder the title of the column by which a large list of services is sorted
  * @property {number} page the page of the list of services, from 0
  */
 

@@ -16,14 +16,36 @@ const PAGE_SIZE = 20;
 /** The most backends in a service's row. */
 const BACKENDS_SHOWN = 12;
 
+/** More services than this do not fit a screen with their backends, so they get one line each. */
+const DETAILED_SERVICES = 8;
+
+/** The most troubled backends in such a line. */
+const TROUBLED_SHOWN = 3;
+
 /**
- * Renders one row per service. The worst come first, and equal ones are sorted by name.
+ * The title of each column of traffic, and its figure.
+ * @type {[string, (usage: model.Usage) => number | undefined][]}
+ */
+const FIGURES = [
+  ["Active", (usage) => usage.active],
+  ["New/s", (usage) => usage.rates.connections_per_second],
+  ["Bytes/s in", (usage) => usage.rates.bytes_per_second],
+  ["Bytes/s out", (usage) => usage.rates.reply_bytes_per_second],
+];
+
+/**
+ * Renders one row per service. The worst come first, unless the user has chosen a column. Equal ones are sorted by name.
  * @param {Snapshot} snapshot
  * @param {Filter} filter
  */
 export function serviceList({ services, problems }, filter) {
   if (services.length === 0) return [element("p", { class: "none" }, "No services yet. Add one with ", element("code", {}, "phalanx apply"), ".")];
   const problemsOf = model.problemFinder(problems);
+  const isCompact = services.length > DETAILED_SERVICES;
+  const order = isCompact ? filter.serviceOrder : "State";
+  const figure = FIGURES.find(([title]) => title === order)?.[1];
+  /** @type {(row: { service: model.ServiceStatus, tone: model.Tone }) => number} */
+  const rank = ({ service, tone }) => (figure ? -((service.usage && figure(service.usage)) ?? -1) : order === "State" ? model.WORST_FIRST[tone] : 0);
   const rows = services
     .map((service) => {
       const [backends, [worst]] = [model.usableBackends(service), problemsOf(service)];
@@ -33,21 +55,28 @@ export function serviceList({ services, problems }, filter) {
     .filter(({ tone }) => !filter.problemsOnly || model.hasProblem(tone))
     .filter(({ service }) => filter.words === "" || model.matches(filter.words, [service.name, model.endpoint(service),
       ...problemsOf(service).map(({ code }) => code), ...service.backends.flatMap((backend) => [model.backendKey(backend), backend.name ?? ""])]))
-    .sort((a, b) => model.WORST_FIRST[a.tone] - model.WORST_FIRST[b.tone] || compareNames(a.service.name, b.service.name));
+    .sort((a, b) => rank(a) - rank(b) || compareNames(a.service.name, b.service.name));
   if (rows.length === 0) return [element("p", { class: "none" }, "No services match the filter.")];
   const last = Math.ceil(rows.length / PAGE_SIZE) - 1;
   const page = Math.min(filter.page, last);
   const shown = rows.slice(page * PAGE_SIZE, (page + 1) * PAGE_SIZE);
+  /**
+   * @param {string} title
+   * @param {string} [kind]
+   */
+  const head = (title, kind = "") => element("th", { scope: "col", class: kind, "aria-sort": isCompact && order === title && (figure ? "descending" : "ascending") },
+    isCompact ? element("button", { type: "button", "data-order": title }, title) : title);
   const table = element(
     "table",
-    { class: "full", "aria-labelledby": "services-title" },
-    element("thead", {}, element("tr", {}, ...heads(["Service", "State", "Backends"], ["Active", "New/s", ...model.BYTE_RATES.map(([title]) => title)]))),
+    { class: isCompact ? "full compact" : "full", "aria-labelledby": "services-title" },
+    element("thead", {}, element("tr", {}, head("Service"), head("State"), ...heads([isCompact ? "Troubled backends" : "Backends"], []),
+      ...FIGURES.map(([title]) => head(title, "number")))),
     element("tbody", {}, ...shown.map(({ service, backends, problem, tone }) => element(
       "tr",
       { key: service.name, class: model.hasProblem(tone) && tone },
       element("th", { scope: "row" }, linkTo(service.name), element("span", { class: "address" }, model.endpoint(service))),
       element("td", { class: "state-cell" }, badge(backends), problem ? badge(problem) : null),
-      element("td", { class: "servers" }, backendStates(model.backendRows(service, problemsOf(service)))),
+      element("td", { class: "servers" }, backendStates(model.backendRows(service, problemsOf(service)), isCompact)),
       cell("Active", service.usage?.active),
       rateCell("New/s", service.usage?.rates.connections_per_second),
       ...model.BYTE_RATES.map(([title, field]) => rateCell(title, service.usage?.rates[field])),
@@ -65,13 +94,16 @@ export function serviceList({ services, problems }, filter) {
 }
 
 /**
- * Renders a box for each backend.
- * @param {ReturnType<typeof model.backendRows>} rows
+ * Renders a box for each backend, or in a compact list for the troubled ones.
+ * @param {ReturnType<typeof model.backendRows>} all
+ * @param {boolean} isCompact
  */
-function backendStates(rows) {
-  const boxes = rows.slice(0, BACKENDS_SHOWN).map(({ backend, state, remark }) => {
+function backendStates(all, isCompact) {
+  const rows = isCompact ? all.filter(({ state }) => model.hasProblem(state.tone)) : all;
+  if (rows.length === 0) return null;
+  const boxes = rows.slice(0, isCompact ? TROUBLED_SHOWN : BACKENDS_SHOWN).map(({ backend, state, remark }) => {
     const key = model.backendKey(backend);
-    const active = backend.usage ? `, ${number(backend.usage.active)} active` : "";
+    const active = backend.usage && !isCompact ? `, ${number(backend.usage.active)} active` : "";
     return element("li", { key, class: state.tone, title: remark === "" ? key : `${key}: ${remark}` },
       badge({ tone: state.tone, text: backend.name ?? key }), element("span", { class: "address" }, state.text + active));
   });

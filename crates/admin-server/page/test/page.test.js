@@ -104,7 +104,7 @@ function problem(code, subject, severity = "warning") {
 const pages = (snapshot) => snapshot.services.map((one) => element("div", {}, ...serviceFacts(snapshot, one), ...backendList(snapshot, one)));
 
 /** @type {import('../members.js').Filter} */
-const ALL = { words: "", problemsOnly: false, order: "name", reverse: false, page: 0 };
+const ALL = { words: "", problemsOnly: false, order: "name", reverse: false, serviceOrder: "State", page: 0 };
 
 /** @param {Tree[]} trees */
 const text = (trees) => textOf(element("div", {}, ...trees));
@@ -203,9 +203,22 @@ test("1,000 services are listed a page at a time, with the troubled ones first",
   assert.deepEqual([names({}).length, ...names({}).slice(0, 6)], [20, "s900", "s950", "s500", "s0", "s1", "s2"]);
   assert.match(text(list({ page: 1 })), /s17 .* 21 to 40 of 1,000/);
   assert.match(text(list({ page: 99 })), /981 to 1,000 of 1,000/);
-  assert.deepEqual(all(list({}), "button").map(({ attributes }) => attributes["data-page"]), [undefined, "1"]);
+  assert.deepEqual(all(all(list({}), "p"), "button").map(({ attributes }) => attributes["data-page"]), [undefined, "1"]);
   assert.deepEqual(names({ problemsOnly: true, page: 3 }), ["s900", "s950", "s500"]);
   assert.deepEqual([names({ words: "host-77." }), names({ words: "handshakes" }), names({ words: "nowhere" })], [["s77"], ["s950"], []]);
+});
+
+test("a large catalog shows only troubled backends, and can be sorted by traffic", () => {
+  const services = Array.from({ length: 200 }, (_, at) => service(`s${at}`,
+    [backend("10.0.2.1"), backend("10.0.2.2", { drain: true }), backend("10.0.2.3", { health: at === 7 ? "unhealthy" : "healthy" })],
+    at === 0 ? {} : { usage: usage(at, 0, { ...IDLE, bytes_per_second: at === 50 ? 9 : 0 }) }));
+  /** @param {string} serviceOrder */
+  const list = (serviceOrder, shown = services) => serviceList(snapshot({ services: shown }), { ...ALL, serviceOrder });
+  assert.deepEqual(all(list("State"), "li").map(textOf), ["10.0.2.3 down"]);
+  const firstTwo = ["State", "Service", "Active", "Bytes/s in"].map((order) => all(list(order), "a").slice(0, 2).map(textOf).join());
+  assert.deepEqual(firstTwo, ["s7,s0", "s0,s1", "s199,s198", "s50,s1"]);
+  const few = list("Active", services.slice(0, 3));
+  assert.deepEqual([all(few, "li").length, all(few, "button").length, ...all(few, "a").map(textOf)], [9, 0, "s0", "s1", "s2"]);
 });
 
 test("any name of a service survives its link", () => {

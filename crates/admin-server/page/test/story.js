@@ -201,6 +201,10 @@ async function checkLargeCluster(browser, screenshot) {
   await screenshot("large-wide", WIDE, "dark");
   await browser.click("[data-page='1']");
   await browser.until("#service-list", /21 to 40 of 1,000/);
+  await browser.click("#service-list [data-order=Active]");
+  await browser.until("#service-list [aria-sort=descending]", /Active/);
+  await browser.until("#service-list", /1 to 20 of 1,000/);
+  await browser.click("#service-list [data-order=State]");
   await browser.value("document.getElementById('only').click()");
   assert.equal(await browser.value("document.querySelectorAll('#member-table tbody tr:not(.note)').length"), 1);
   assert.equal(await browser.value("document.querySelectorAll('#service-list a').length"), 2);

@@ -37,6 +37,9 @@ const ASKS_PEERS = { min_ms: 4000, max_ms: 15_000, timeout_ms: 15_000 };
 /** The pace of requests that make every member scan its flow table, and of the history, which is read when it changes. */
 const RARE = { min_ms: 60_000, max_ms: 300_000, timeout_ms: 30_000 };
 
+/** The metrics that the overview shows. All others would be megabytes with a large catalog. */
+const METRICS = "metrics?name[]=phalanx_packets_total&name[]=phalanx_drops_total&name[]=phalanx_transfer_pending_records";
+
 /** The number of top clients and of connections on a service's page. */
 const [TOP_CLIENTS, CONNECTIONS] = [10, 20];
 
@@ -103,7 +106,7 @@ function follow(now, name) {
   const service = isOpen && now.services.some((one) => one.name === name) ? `service=${encodeURIComponent(name ?? "")}` : "";
   const kinds = input("event-kinds").value;
   services.follow(isOpen ? ["v1/services"] : []);
-  metrics.follow(isOverview ? ["metrics"] : []);
+  metrics.follow(isOverview ? [METRICS] : []);
   revisions.follow(isOverview ? ["v1/history"] : []);
   events.follow(isOverview ? [`v1/events${kinds && `?kind=${kinds}`}`] : service ? [`v1/events?${service}`] : []);
   top.follow(service ? [`v1/top?${service}&${input("top-grouping").value}&limit=${TOP_CLIENTS}`] : []);

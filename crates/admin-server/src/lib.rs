@@ -21,6 +21,7 @@ mod body_admission;
 mod caller;
 mod catalog_routes;
 mod certificate_expiry;
+mod compression;
 mod connection_route;
 mod connections;
 mod credentials;

@@ -10,6 +10,7 @@ use phalanx_admin::{AdminSource, CatalogSource};
 
 use crate::access_level::{AccessLevel, Authenticator, authenticate};
 use crate::body_admission::{FREE_BYTES, admit};
+use crate::compression::compress;
 use crate::error_response::{ApiError, accepts, negotiate_problem_type};
 use crate::routes::{changes, explain, health, liveness, members, metrics_text, status};
 use crate::service_health_route::{self, service_health};
@@ -41,6 +42,7 @@ pub fn router<S: AdminSource + CatalogSource>(source: Arc<S>, access: &AccessLev
         .route("/openapi.json", get(description))
         .merge(actions::routes())
         .merge(edits.route_layer(middleware::from_fn_with_state(&FREE_BYTES, admit)))
+        .route_layer(middleware::from_fn(compress))
         .route_layer(middleware::from_fn_with_state(Authenticator::new(access), authenticate))
         .merge(public)
         .fallback(no_route)

@@ -142,13 +142,24 @@ pub(crate) async fn liveness<S: AdminSource>(State(source): State<Arc<S>>) -> Re
 /// Returns the metrics, in the Prometheus text format or as OpenMetrics.
 ///
 /// The response is OpenMetrics with `Accept: application/openmetrics-text`.
-#[utoipa::path(get, tag = "member", path = "/metrics", responses((status = 200, description = "The metrics", body = String, content_type = "text/plain")))]
+#[utoipa::path(get, tag = "member", path = "/metrics", params(("name[]" = Option<String>, Query, description = "Return only the metric with this name. May be repeated")), responses((status = 200, description = "The metrics", body = String, content_type = "text/plain")))]
 pub(crate) async fn metrics_text<S: AdminSource>(
     State(source): State<Arc<S>>,
+    query: Result<Query<Vec<(String, String)>>, QueryRejection>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let format = Format::wanted(accepted(&headers));
-    match exposition::text(source.metrics().await, format) {
+    // Prometheus's client libraries have the same parameter. Others are ignored, as earlier versions did.
+    let parameters = query.map(|Query(parameters)| parameters).unwrap_or_default();
+    let names: Vec<&str> =
+        parameters.iter().filter(|(key, _)| key == "name[]").map(|(_, name)| name.as_str()).collect();
+    let mut samples = source.metrics().await;
+    if !names.is_empty() {
+        samples.retain(|sample| {
+            names.iter().any(|name| name.strip_suffix("_total").unwrap_or(*name) == sample.metric.name)
+        });
+    }
+    match exposition::text(samples, format) {
         // `Vary` keeps HTTP caches from serving one format to a client that requested the other.
         Ok(text) => {
             let headers = [(header::CONTENT_TYPE, format.content_type()), (header::VARY, "accept")];

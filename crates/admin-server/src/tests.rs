@@ -344,6 +344,18 @@ fn alerts_and_dashboard_use_existing_metrics() {
     );
 }
 
+#[tokio::test]
+async fn metrics_can_be_selected_by_name() {
+    let (_, all) = ask("GET", "/metrics", true).await;
+    let first = all.lines().find(|line| !line.starts_with('#')).unwrap();
+    let name = first.split(['{', ' ']).next().unwrap();
+    let (_, selected) = ask("GET", &format!("/metrics?name%5B%5D={name}&name[]=other"), true).await;
+    assert!(selected.contains(first), "{selected}");
+    assert!(selected.lines().all(|line| line.contains(name)), "{selected}");
+    assert_eq!(ask("GET", "/metrics?name[]=other", true).await.1, "");
+    assert_eq!(ask("GET", "/metrics?other=1", true).await.1, all);
+}
+
 #[test]
 fn metric_names_are_unique() {
     let names: std::collections::BTreeSet<&str> = metrics::ALL.iter().map(|metric| metric.name).collect();

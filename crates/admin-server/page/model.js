@@ -271,6 +271,7 @@ export function backendRows(service, problems) {
 function healthState(backend) {
   if (backend.removed) return { tone: "idle", text: "removed, draining" };
   const drained = backend.drain || backend.weight === 0;
+  if (backend.health === "unhealthy" && backend.failure_expected) return { tone: "idle", text: `${drained ? "drained, " : ""}lacks the role` };
   if (backend.health === "unhealthy") {
     const since = backend.down_since_ms ? ` since ${timeOfDay(new Date(backend.down_since_ms), new Date())}` : "";
     return { tone: drained ? "warn" : "bad", text: `${drained ? "drained, " : ""}down${since}` };
@@ -350,6 +351,7 @@ export function usableBackends(service) {
   const tones = backends.map((backend) => backendState(backend).tone);
   const usable = tones.filter((tone) => tone === "good").length;
   const undecided = backends.filter((backend) => !backend.drain && backend.weight > 0 && (backend.health_unknown || backend.awaits_check));
+  if (service.may_be_empty && usable + undecided.length === 0 && !tones.includes("bad")) return { tone: "idle", text: "no server has the role" };
   const isDead = service.fail_open || service.refuses || (usable + undecided.length === 0 && service.takeover === undefined);
   const isDegraded = service.uses_spares || tones.includes("bad") || undecided.some((backend) => backend.health_unknown);
   const unknown = undecided.length > 0 ? `, ${undecided.length} unknown` : "";

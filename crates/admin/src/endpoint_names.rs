@@ -61,6 +61,7 @@ impl BackendStatus {
             health: BackendHealth::Unchecked,
             awaits_check: false,
             health_unknown: false,
+            failure_expected: false,
             reason: None,
             down_since_ms: None,
             check_ms: None,

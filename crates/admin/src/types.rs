@@ -301,6 +301,10 @@ pub struct ServiceStatus {
     /// True if no backend is usable, so that new connections get a RST or an ICMP error (`all_down = "refuse"`).
     #[serde(default)]
     pub refuses: bool,
+    /// True if no server may have the service's role (`may_be_empty`), so that failing checks are no problem. Otherwise
+    /// absent. Since version 0.9.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_be_empty: bool,
     /// True if new flows go to the spare backends, because no regular one is usable.
     #[serde(default)]
     pub uses_spares: bool,
@@ -381,6 +385,10 @@ pub struct BackendStatus {
     /// Otherwise absent. Since version 0.8.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub health_unknown: bool,
+    /// True if the backend is unhealthy only because its server has another role, as a replica has in the primary's service.
+    /// Otherwise absent. Since version 0.9.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub failure_expected: bool,
     /// The reason for the last failed check, while the backend is unhealthy.
     #[serde(default)]
     pub reason: Option<String>,

@@ -436,6 +436,7 @@ mod tests {
             stateless: false,
             takeover: None,
             usage_complete: false,
+            may_be_empty: false,
             fail_open: false,
             refuses: false,
             uses_spares: false,

@@ -300,6 +300,7 @@ impl AdminSource for Fake {
                 traffic: None,
                 usage: Some(usage()),
                 usage_complete: false,
+                may_be_empty: false,
                 backends: vec![BackendStatus {
                     member: None,
                     priority: None,
@@ -313,6 +314,7 @@ impl AdminSource for Fake {
                     health: BackendHealth::Unhealthy,
                     awaits_check: false,
                     health_unknown: false,
+                    failure_expected: false,
                     reason: Some("status 503 instead of 200".into()),
                     down_since_ms: Some(1_700_000_000_000),
                     check_ms: Some(1.5),

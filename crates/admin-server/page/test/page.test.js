@@ -226,6 +226,18 @@ test("any name of a service survives its link", () => {
   assert.deepEqual(["", "#services", "#/services/", "#/services/%"].map(serviceOf), [null, null, null, "%"]);
 });
 
+test("a role that no server has is a problem only if the service needs one", () => {
+  const other = backend("10.0.2.1", { health: "unhealthy", failure_expected: true });
+  const services = [
+    service("sync", [other], { refuses: true, may_be_empty: true }),
+    service("replicas", [other], { refuses: true }),
+    service("primary", [other, backend("10.0.2.2")]),
+  ];
+  assert.deepEqual(services.map(model.usableBackends).map(({ tone, text }) => `${tone} ${text}`),
+    ["idle no server has the role", "bad 0 of 1 usable", "good 1 of 2 usable"]);
+  assert.deepEqual(model.backendState(other), { tone: "idle", text: "lacks the role" });
+});
+
 test("a service's usable backends are counted, and each backend shows why it is out of service", () => {
   const down = { health: /** @type {const} */ ("unhealthy"), reason: "status 503 instead of 200", down_since_ms: Date.now() };
   const [good, drained] = [backend("10.0.2.3"), backend("10.0.2.4", { drain: true })];

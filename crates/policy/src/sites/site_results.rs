@@ -134,6 +134,7 @@ pub fn add_service(own: &mut ServiceStatus, other: &ServiceStatus, is_foreign: b
         if ours.health == BackendHealth::Unchecked && !ours.awaits_check {
             ours.health = theirs.health;
             ours.awaits_check = theirs.awaits_check;
+            ours.failure_expected = theirs.failure_expected;
             ours.reason.clone_from(&theirs.reason);
             ours.down_since_ms = theirs.down_since_ms;
             ours.check_ms = theirs.check_ms;

@@ -16,7 +16,7 @@ use phalanx_control::overrides::Subject;
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_forwarder::{BackendKey, ServiceKey};
 use phalanx_status::{ClusterTotals, Counts, ServiceBackend, ServiceDirectory, sources};
-use phalanx_verdicts::{BackendCheck, Health};
+use phalanx_verdicts::{BackendCheck, Health, expected_failures, expects_vacancy};
 
 /// Flows per service and backend.
 pub(super) type BackendFlows = HashMap<(ServiceKey, BackendId), u64>;
@@ -62,6 +62,7 @@ impl Source {
                         Some(Health::Starting | Health::Unknown { .. })
                     ),
                     health_unknown: false,
+                    failure_expected: false,
                     reason: failed.and_then(BackendCheck::reason),
                     down_since_ms: down_since.map(|time| time.as_millis() as u64),
                     check_ms: checks
@@ -130,6 +131,7 @@ impl Source {
             answered_by: vips.answered_by(service.address).map(|id| id.0),
             fail_open: status.health.fails_open(key),
             refuses: status.health.refuses(key),
+            may_be_empty: expects_vacancy(service),
             uses_spares: status.health.uses_spares(key),
             usage: None,
             usage_complete: false,
@@ -146,6 +148,9 @@ impl Source {
         let vips = self.member.shared.advertiser.current();
         let traffic = self.queries.traffic.meter.read(self.member.forwarder.traffic());
         let sources = totals.map(|totals| source_use(&status, totals.backends())).unwrap_or_default();
+        let expected = expected_failures(&status.services, |service, backend| {
+            status.health.get(service.key(), service.backend_id(backend))
+        });
         let unreachable = self.queries.sites.unreachable();
         Services {
             coverage: None,
@@ -166,8 +171,9 @@ impl Source {
                         &traffic,
                     );
                     shown.takeover = takeover(&status, service, totals);
-                    if service.method == Method::Snat {
-                        for backend in &mut shown.backends {
+                    for backend in &mut shown.backends {
+                        backend.failure_expected = expected.contains(&(service.key(), backend.key()));
+                        if service.method == Method::Snat {
                             backend.sources = sources.get(&backend.key()).copied();
                         }
                     }

@@ -162,7 +162,7 @@ impl AdminSource for Fake {
                 weight: 100,
                 version,
                 uptime_ms: Some(uptime_ms),
-                flow_table: Some(phalanx_admin::Occupancy { used: 86, max: 1_000 }),
+                flow_table: Some(Occupancy { used: 86, max: 1_000 }),
                 usage: Some(usage()),
             }],
             lost: vec![LostMember {

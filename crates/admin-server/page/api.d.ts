@@ -216,6 +216,8 @@ export interface ServiceStatus {
   fail_open: boolean;
   /** True if no backend is usable, so that new connections get a RST or an ICMP error (`all_down = "refuse"`). */
   refuses: boolean;
+  /** True if no server may have the service's role (`may_be_empty`), so that failing checks are no problem. Otherwise absent. Since version 0.9. */
+  may_be_empty?: boolean;
   /** True if new flows go to the spare backends, because no regular one is usable. */
   uses_spares: boolean;
   /** Whether this member advertises the VIP to routers. Present only with `[bgp]` or `route_table`. */
@@ -274,6 +276,8 @@ export interface BackendStatus {
   awaits_check: boolean;
   /** True if only other sites use the backend, and none of them can be asked about it. `health` is then `unchecked`. Otherwise absent. Since version 0.8. */
   health_unknown?: boolean;
+  /** True if the backend is unhealthy only because its server has another role, as a replica has in the primary's service. Otherwise absent. Since version 0.9. */
+  failure_expected?: boolean;
   /** The reason for the last failed check, while the backend is unhealthy. */
   reason: string | null;
   /** When the backend became unhealthy, in milliseconds since the Unix epoch. Present only while it is unhealthy. */
@@ -292,6 +296,8 @@ export interface BackendStatus {
   flows: number;
   /** The connections and rates of the backend in the whole cluster. */
   usage?: Usage;
+  /** With source NAT, the backend's sources that the whole cluster uses for all services. Absent if they have not been counted. Since version 0.9. */
+  sources?: Occupancy;
   /** The service's traffic that this member forwarded to the backend. */
   traffic: Traffic | null;
   /** The operator's override of the configuration files, if any. */
@@ -468,6 +474,14 @@ export interface Usage {
   handshakes?: Handshakes;
 }
 
+/** How much of a limited resource is in use. */
+export interface Occupancy {
+  /** The number in use. */
+  used: number;
+  /** The capacity. The number of sources in use can exceed it, while a growing share of the SYNs is dropped. */
+  max: number;
+}
+
 /** Numbers of TCP handshakes by outcome. Members before version 0.4 count none. */
 export interface Handshakes {
   /** The client has acknowledged the backend's reply. */
@@ -642,6 +656,8 @@ export interface Overview {
   drops?: DropCount[];
   /** The replies of NAT backends that the responding member has translated since its daemon started. Present only with a NAT service. */
   nat_replies?: number;
+  /** The backends with source NAT that have sources in use, the fullest first. Absent if there are none. Since version 0.9. */
+  sources?: BackendSources[];
   /** The result of the latest reload, or null if there has been none since the daemon started. */
   last_reload: Reload | null;
   /** The whole cluster's connections and rates, or null if they have not been counted yet. */
@@ -690,6 +706,16 @@ export interface MemberOverview {
   uptime_ms: number | null;
   /** The connections that the member owns and the traffic that it forwards, or null if it could not be asked. */
   usage: Usage | null;
+  /** The records in the member's flow table, of its `forwarder.max_flows`. Absent if the member could not be asked, or runs a version before 0.9. */
+  flow_table?: Occupancy;
+}
+
+/** The sources of a backend with source NAT. */
+export interface BackendSources {
+  /** The backend's address and port. */
+  backend: string;
+  /** The sources that the whole cluster uses, for all services that have this backend. */
+  sources: Occupancy;
 }
 
 /** A backend that fails its health checks. */

@@ -140,7 +140,7 @@ fn exposing_run(fault: Fault) -> (Options, u64) {
         Fault::RecoveredOverwrites => (plain, 46),
         Fault::BootTakenForRefutation => (plain, 496),
         // Transfers nearly always finish before a packet needs the handover window.
-        Fault::NoWindow => (plain, 367),
+        Fault::NoWindow => (plain, 422),
         Fault::RecordNotForgotten => (harsh, 4),
         Fault::SynTakenAnywhere => (harsh, 0),
         Fault::SitesNotAsked | Fault::PickedUnasked => (Options { sites: 3, ..plain }, 5),

@@ -77,13 +77,13 @@ codes! {
     BackendUnhealthy = "backend_unhealthy" Warning
         "A backend fails its health checks, and gets no new connections"
         "Repair the server or its setup, starting from the reason that the problem names";
-    /// It is only a warning until clients have failed for 8 s.
+    /// The problem is a warning until clients have failed for 8 s.
     /// Members judge the handshakes of the last 48 s, so it can last until 70 s after the repair.
     /// See [clients cannot connect](../on-call/symptoms.md#clients-cannot-connect-although-the-backends-are-healthy).
     ServiceHandshakesFail = "service_handshakes_fail" Critical clear_after 15
         "Clients' SYNs reach a service, but a twentieth or more of their handshakes do not complete"
         "Check the likely causes that the problem names; `phalanx doctor` tests some of them";
-    /// It is only a warning until clients have failed for 8 s, while [retries](../set-up/source-nat.md#retries) on other
+    /// The problem is a warning until clients have failed for 8 s, while [retries](../set-up/source-nat.md#retries) on other
     /// backends serve them, and while the backend is ejected.
     /// Members judge the handshakes of the last 48 s, so it can last until 70 s after the repair.
     /// See [clients cannot connect](../on-call/symptoms.md#clients-cannot-connect-although-the-backends-are-healthy), and
@@ -112,12 +112,12 @@ codes! {
     SeveralPrimaries = "several_primaries" Critical
         "Several backends of a service with `primary_only` have been healthy for 5 s. All get connections. With `single_primary`, new connections wait instead, also for a former primary that hangs"
         "Stop, demote or drain the false primary";
-    /// It is only a warning for its first 8 s, in which a server may restart.
+    /// The problem is a warning for its first 8 s, in which a server may restart.
     /// See [failed backends](../operate/failed-backends.md).
     ServiceFailsOpen = "service_fails_open" Critical
         "No backend of a service is healthy, so all of them are used"
         "Repair the backends; `phalanx services` shows why their checks fail";
-    /// With `all_down = "refuse"`, it is reported at once, and is only a warning for its first 8 s, which cover a switchover.
+    /// With `all_down = "refuse"`, the problem is reported at once, and is a warning for its first 8 s, which cover a switchover.
     /// See [failed backends](../operate/failed-backends.md).
     ServiceHasNoBackend = "service_has_no_backend" Critical raise_after 5
         "A service has no usable backend, so it serves no new connections"
@@ -135,16 +135,16 @@ codes! {
     SourcesRunLow = "sources_run_low" Warning clear_after 30
         "A backend with source NAT has over half of the connections that its source prefix allows"
         "Add backends, or use a prefix of 16 addresses";
-    /// It is only a warning once another member has taken over.
+    /// The problem is a warning once another member has taken over.
     BackendsUnreachable = "backends_unreachable" Critical
         "A member cannot reach the backends, so it takes no traffic"
         "Check that member's links and routes to the backends";
-    /// It is only a warning for its first 8 s, and once another member has taken over.
+    /// The problem is a warning for its first 8 s, and once another member has taken over.
     /// See [the clients' side](../reference/failures.md#a-member-cannot-reach-the-clients).
     ClientsUnreachable = "clients_unreachable" Critical
         "A member cannot deliver a service's replies to its clients"
         "Check that member's routes and links to the clients";
-    /// It is only a warning, unless the program keeps returning to the front and no other member takes over within 8 s.
+    /// The problem is a warning, unless the program keeps returning to the front and no other member takes over within 8 s.
     /// See [other tc programs](../reference/forwarders.md#other-tc-programs).
     ForwarderBypassed = "forwarder_bypassed" Critical
         "Another tc program has attached in front of a member's, and has passed its packets to the host"
@@ -170,7 +170,7 @@ codes! {
     VipOnInterface = "vip_on_interface" Warning
         "A VIP is configured on a member's interface, so that host answers ARP and NDP for it even if it cannot serve it"
         "Stop keepalived or whatever has added the address, and delete it from the interface";
-    /// It is only a warning if one has left the VIP to the other, and is then reported after 10 s.
+    /// The problem is a warning if one has left the VIP to the other, and is then reported after 10 s.
     /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other). In JSON, `peer` is the other member.
     SplitBrain = "split_brain" Critical
         "Two members on one LAN do not see each other, so both advertise the same VIP, or one has left it to the other"
@@ -208,7 +208,7 @@ codes! {
     RouterMissesMember = "router_misses_member" Warning raise_after 1
         "The router answers other members but not this one, so its VIPs and gateways have moved to them"
         "Check that member's switch port for isolation, a missing VLAN or a filter";
-    /// It is only a warning while the router answers ARP or NDP.
+    /// The problem is a warning while the router answers ARP or NDP.
     /// See [the router](../set-up/lan.md#the-router).
     RouterSilent = "router_silent" Critical raise_after 3
         "The router does not answer the member that has a VIP or a gateway, and no member that it answers can take it"
@@ -245,7 +245,7 @@ codes! {
     MemberStalled = "member_stalled" Critical raise_after 5
         "A member's forwarder or control task has stopped running"
         "Give the daemon CPU time, or restart it";
-    /// It is only a warning if gossip still passes, and another member has taken over.
+    /// The problem is a warning if gossip still passes, and another member has taken over.
     /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other).
     MemberIsolated = "member_isolated" Critical raise_after 5
         "Half or more of a member's peers do not respond to it"
@@ -274,7 +274,7 @@ codes! {
     PathMtuTooSmall = "path_mtu_too_small" Warning
         "The path between two members is too small for hand-offs of full-size packets"
         "Raise the MTU, or remove `cluster.handoff_fragment`";
-    /// It is only a warning for a host at another site to which the member sends no new connections.
+    /// The problem is a warning for a host at another site to which the member sends no new connections.
     /// See [MTU](../set-up/mtu.md#path-mtu-discovery).
     PathMtuBlackHole = "path_mtu_black_hole" Critical
         "The path to a member or a backend drops full-size packets without an ICMP error, so uploads hang"
@@ -319,7 +319,7 @@ codes! {
     FlowTableFull = "flow_table_full" Critical raise_after 2 clear_after 60
         "A member's flow table is full, so new connections get no record, or idle connections lose theirs"
         "Raise `forwarder.max_flows`, and restart the member";
-    /// It is only a warning if no service has source NAT.
+    /// The problem is a warning if no service has source NAT.
     /// The problem names the service with the most half-open records. See [the flow table](../operate/sizing.md#half-open-flows).
     HalfOpenTableFull = "half_open_table_full" Critical raise_after 2 clear_after 10
         "New flows displace a member's half-open records within seconds, so handshakes with source NAT can fail, and least connections falls back to the hash"

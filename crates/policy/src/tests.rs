@@ -408,6 +408,34 @@ fn unserved_clients_count_from_their_first_syn_until_a_minute_has_passed_or_thei
 }
 
 #[test]
+fn outage_lasts_until_a_client_connects_some_seconds_after_the_latest_failure() {
+    let cluster = Cluster::new("..", ".");
+    let keys = [0, 1].map(|at| (cluster.service().key(), backend(at)));
+    // Each character is a second of a backend, in which a client fails (x), connects (o), or none comes.
+    for (situation, seconds, expected) in [
+        ("a restart", ["xxx", ""], 2),
+        ("its end", ["xxxooooo", ""], 0),
+        ("two restarts", ["xxxooooooooxxx", ""], 2),
+        ("a rolling restart", ["xxxooooooooooo", "oooooooooooxxx"], 2),
+        ("rare clients", ["x         x", ""], 10),
+        ("rare clients of two backends", ["x", "          x"], 10),
+        ("a share of the clients", ["xooxooxooxo", ""], 9),
+    ] {
+        let mut unserved = UnservedClients::default();
+        for (key, seconds) in keys.into_iter().zip(seconds) {
+            for (second, client) in (0..).zip(seconds.chars()) {
+                let now = cluster.now + SECOND * second;
+                unserved.update(now, (client == 'x').then_some((key, Duration::ZERO)), |_| true);
+                if client == 'o' {
+                    unserved.handle_success(now, &key);
+                }
+            }
+        }
+        assert_eq!(unserved.duration(keys.into_iter()), Some(SECOND * expected), "{situation}");
+    }
+}
+
+#[test]
 fn backend_that_ignores_three_syns_is_named_unless_all_do() {
     let cluster = Cluster::new("..", ".");
     let service = cluster.service();

@@ -125,12 +125,16 @@ impl HandshakeCounter {
         let timed_out = timed_out.map(|(record, _)| (backend_of(record), PATIENCE));
         let turned_away = self.shared.completed_handshakes.take_last_refused().into_keys();
         let turned_away = turned_away.map(|(service, id)| ((service, BackendKey::of(&id)), Duration::ZERO));
-        lock(&self.unserved).update(now, timed_out.chain(turned_away), is_in_use);
+        let completed = self.shared.completed_handshakes.take().into_iter();
+        let completed: Vec<_> =
+            completed.map(|((service, id), count)| ((service, BackendKey::of(&id)), count)).collect();
+        let mut unserved = lock(&self.unserved);
+        unserved.update(now, timed_out.chain(turned_away), is_in_use);
+        completed.iter().for_each(|(backend, _)| unserved.handle_success(now, backend));
+        drop(unserved);
 
         let failed = failed.iter().map(|(record, how)| (backend_of(record), Tally::failed(*how)));
-        let completed = self.shared.completed_handshakes.take().into_iter();
-        let completed =
-            completed.map(|((service, id), count)| ((service, BackendKey::of(&id)), Tally::completed(count)));
+        let completed = completed.into_iter().map(|(backend, count)| (backend, Tally::completed(count)));
         let refused = self.shared.completed_handshakes.take_refused();
         let mut refusals = lock(&self.refusals);
         refusals.retain(|_, at| now < *at + EVIDENCE_LASTS);

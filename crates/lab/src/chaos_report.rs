@@ -84,6 +84,8 @@ pub struct BrokenReport {
     pub handshake_s: f64,
     /// The faults that were in force during its handshake or its last wait.
     pub faults: Vec<String>,
+    /// The hosts that have sent the reset which ended it. Empty if its client has received none.
+    pub reset_by: Vec<String>,
     /// The documented limit that explains it, if any.
     pub limit: Option<Limit>,
 }
@@ -94,12 +96,17 @@ impl BrokenReport {
         let Self { at_s, age_s, handshake_s, .. } = self;
         let service = self.service.as_ref().map(|name| format!("service {name}, ")).unwrap_or_default();
         let faults = if self.faults.is_empty() { "none".to_owned() } else { self.faults.join(" + ") };
+        let reset = if self.reset_by.is_empty() {
+            "no reset".to_owned()
+        } else {
+            format!("reset by {}", self.reset_by.join(" or "))
+        };
         let verdict = match self.limit {
             Some(limit) => format!("limit {} (docs/{})", limit.name(), limit.section()),
             None => "UNEXPLAINED".to_owned(),
         };
         format!(
-            "{service}at {at_s:.3} s, age {age_s:.3} s, handshake {handshake_s:.3} s, faults: {faults}; {verdict}"
+            "{service}at {at_s:.3} s, age {age_s:.3} s, handshake {handshake_s:.3} s, {reset}, faults: {faults}; {verdict}"
         )
     }
 }
@@ -380,11 +387,12 @@ mod tests {
             age_s: 0.4,
             handshake_s: 0.001,
             faults: vec!["add backend 4".to_owned(), "pause 2 for 3s".to_owned()],
+            reset_by: vec!["backend 1".to_owned()],
             limit: Some(Limit::YoungConnection),
         };
         let report = ChaosReport { broken: vec![broken], ..ChaosReport::default() };
-        let explanation = "service tcp-gue, at 12.500 s, age 0.400 s, handshake 0.001 s, faults: add backend 4 + pause 2 \
-                           for 3s; limit young_connection (docs/reference/limits.md#young-connections)";
+        let explanation = "service tcp-gue, at 12.500 s, age 0.400 s, handshake 0.001 s, reset by backend 1, faults: add \
+                           backend 4 + pause 2 for 3s; limit young_connection (docs/reference/limits.md#young-connections)";
         assert!(report.to_string().contains(explanation), "{report}");
         assert_eq!(serde_json::to_value(&report).unwrap()["broken"][0]["limit"], "young_connection");
         let line = "broken: connection 17 (half-closed, 198.18.0.2:4711, backend 3) after pause 2 for 3s: client: connection reset";

@@ -9,6 +9,7 @@
 //!               ├─► Scraper    admin API, on a thread of its own      (metrics)
 //!               ├─► Traffic    clients and servers, a thread each     (traffic)
 //!               ├─► Observer   the members' problems, a thread each   (environment)
+//!               ├─► ResetLog   who sent each reset, in a chaos run    (resets)
 //!               └─► Report                                            (report)
 //! ```
 //! Namespaces are held only by file descriptors, child processes die with the thread that started them, and all files
@@ -38,6 +39,7 @@ pub mod network;
 mod options;
 pub mod privilege;
 pub mod report;
+mod resets;
 pub mod router;
 mod runner;
 pub mod scenario;

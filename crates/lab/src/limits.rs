@@ -1,8 +1,9 @@
 //! Decides which documented limit explains a connection that broke in a chaos run.
 //!
-//! The decision uses only recorded facts: the connection's times, the faults in force, and the members' verdicts on the
-//! backends' health. Every limit needs two faults that overlap, except the one that the manual states for a partition.
+//! The decision uses only recorded facts: the connection's times, the sender of its reset, the faults in force, and the members'
+//! verdicts on the backends' health. Every limit needs two faults that overlap, except the one that the manual states for a partition.
 
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -12,8 +13,8 @@ use serde::{Serialize, Serializer};
 
 use crate::action::Action;
 use crate::chaos::is_backend_change;
+use crate::resets::Sender;
 use crate::services::ServiceChange;
-use crate::traffic::PreviousUse;
 
 mod timeline;
 
@@ -31,56 +32,40 @@ pub(crate) const MERGE: Duration = Duration::from_secs(1);
 /// The time after a partition in which the returning member may decide alone. Its host may first wait a second before it
 /// repeats an ARP request for a peer.
 const ALONE: Duration = Duration::from_secs(2);
-/// The time after a suspicion in which members hash unknown connections by the previous backend table.
-const PREVIOUS_TABLE: Duration = Duration::from_secs(10);
-/// The time for which members keep the record of an ended connection, with the default `linger`.
-const CLOSING: Duration = Duration::from_secs(76);
 
 /// A limit of the promise that no connection breaks, as the manual states it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Limit {
     /// A member was lost before it had replicated the connection, and the others hash to another backend.
     YoungConnection,
-    /// With least connections, a member was lost just after a handshake with a repeated SYN.
-    RepeatedSyn,
     /// A SYN-ACK was lost as its backend's health changed, so two backends answered.
     TwoBackendsAnswer,
     /// With source NAT, a backend refused the SYN while the connection's owner changed.
     RefusalDuringHandover,
-    /// The connection opened before the two sides of a partition had merged.
+    /// The connection opened before the two sides of a partition had merged, and the other side sent it to another server.
     PartitionMerge,
-    /// The connection opened while the owners changed, after a suspicion and a change of the backends.
-    HandshakeOvertakesReplication,
     /// The member that ends the tunnel to the connection's server restarted again before the client had retransmitted.
     TunnelEndRestarts,
-    /// The client reused a tuple while the members were partitioned, and the backends had changed since its previous use.
-    ReusedTuple,
 }
 
 impl Limit {
     /// All limits, in the order in which they are tried.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 5] = [
         Self::RefusalDuringHandover,
         Self::YoungConnection,
-        Self::RepeatedSyn,
         Self::TwoBackendsAnswer,
         Self::PartitionMerge,
-        Self::HandshakeOvertakesReplication,
         Self::TunnelEndRestarts,
-        Self::ReusedTuple,
     ];
 
     /// The limit's name in reports.
     pub const fn name(self) -> &'static str {
         match self {
             Self::YoungConnection => "young_connection",
-            Self::RepeatedSyn => "repeated_syn",
             Self::TwoBackendsAnswer => "two_backends_answer",
             Self::RefusalDuringHandover => "refusal_during_handover",
             Self::PartitionMerge => "partition_merge",
-            Self::HandshakeOvertakesReplication => "handshake_overtakes_replication",
             Self::TunnelEndRestarts => "tunnel_end_restarts",
-            Self::ReusedTuple => "reused_tuple",
         }
     }
 
@@ -88,15 +73,10 @@ impl Limit {
     pub const fn section(self) -> &'static str {
         match self {
             Self::YoungConnection => "reference/limits.md#young-connections",
-            Self::RepeatedSyn => "reference/limits.md#least-connections",
             Self::TwoBackendsAnswer => "reference/failed-backends.md#new-connections",
             Self::RefusalDuringHandover => "reference/nat.md#what-is-not-retried",
             Self::PartitionMerge => "on-call/limits.md#what-can-break-connections",
-            Self::HandshakeOvertakesReplication => {
-                "contributing/design/decision.md#a-handshake-overtakes-replication"
-            }
             Self::TunnelEndRestarts => "reference/floating-ip.md#failures",
-            Self::ReusedTuple => "contributing/design/decision.md#a-client-reuses-a-tuple",
         }
     }
 }
@@ -115,7 +95,8 @@ pub(crate) struct Connection {
     pub(crate) stage: Stage,
     /// The number of its backend, or of the member that runs its server, once the client has received data.
     pub(crate) server: Option<u32>,
-    pub(crate) previous: Option<PreviousUse>,
+    /// The hosts that have sent the reset which ended it.
+    pub(crate) reset_by: BTreeSet<Sender>,
     /// The start of the wait that failed.
     pub(crate) waited_from: Instant,
     pub(crate) broke_at: Instant,
@@ -138,7 +119,6 @@ pub(crate) enum Stage {
 pub(crate) struct Service {
     pub(crate) port: u16,
     pub(crate) method: Method,
-    pub(crate) has_least_connections: bool,
     pub(crate) is_on_members: bool,
     /// The longest one-way delay between an owner and its backup.
     pub(crate) link_delay: Duration,
@@ -153,13 +133,10 @@ pub(crate) fn explain(connection: &Connection, service: Service, timeline: &Time
     let case = Case { connection, error, service, timeline };
     Limit::ALL.into_iter().find(|limit| match limit {
         Limit::YoungConnection => case.is_young_connection(),
-        Limit::RepeatedSyn => case.is_repeated_syn(),
         Limit::TwoBackendsAnswer => case.is_answered_by_two_backends(),
         Limit::RefusalDuringHandover => case.is_refused_during_handover(),
         Limit::PartitionMerge => case.is_opened_before_merge(),
-        Limit::HandshakeOvertakesReplication => case.overtakes_replication(),
         Limit::TunnelEndRestarts => case.is_stalled_by_restarts(),
-        Limit::ReusedTuple => case.meets_previous_record(),
     })
 }
 
@@ -178,18 +155,8 @@ impl Case<'_> {
                 .is_some_and(|member| self.disagreed(member, &(loss.applied.start..loss.applied.start)))
         };
         let backends_changed = self.backends_changed(&(handshake.start..*broke_at));
-        self.reached_wrong_backend()
-            && self.losses_while_young(handshake.start).any(|loss| backends_changed || disagreed(loss))
-    }
-
-    fn is_repeated_syn(&self) -> bool {
-        let handshake = &self.connection.handshake;
-        let lost_first_syn = self.has_fault(&(handshake.start..handshake.start), loses_packets);
-        self.service.has_least_connections
-            && self.reached_wrong_backend()
-            && self.repeated_its_syn()
-            && lost_first_syn
-            && self.losses_while_young(handshake.end).next().is_some()
+        self.reached_wrong_server()
+            && self.losses_while_young().any(|loss| backends_changed || disagreed(loss))
     }
 
     fn is_answered_by_two_backends(&self) -> bool {
@@ -207,41 +174,21 @@ impl Case<'_> {
         let refused = self.connection.broke_at..self.connection.broke_at;
         self.service.method == Method::Snat
             && self.error == ErrorKind::ConnectionRefused
+            && self.connection.reset_by.iter().any(|sender| matches!(sender, Sender::Backend(_)))
             && self.timeline.was_observed(Observation::Refusal, &refused)
             && self.has_fault(&refused, changes_owners)
     }
 
     fn is_opened_before_merge(&self) -> bool {
-        self.timeline.faults().any(|fault| {
-            let Action::Partition(member, length) = fault.action else { return false };
-            let merging = fault.applied.start + length..fault.applied.end + length + MERGE;
-            // With source NAT, each side also chooses a source of its own.
-            let sides_differ = self.service.is_on_members
-                || self.service.method == Method::Snat
-                || self.disagreed(member, &merging);
-            let Connection { handshake, broke_at, .. } = self.connection;
-            // The returning member has no record of a connection that opened in its absence.
-            let entered_at_wrong_side = (fault.applied.start..merging.start).contains(&handshake.start)
-                && (merging.start..fault.applied.end + length + ALONE).contains(broke_at)
-                && self.reached_wrong_backend();
+        let Connection { handshake, broke_at, .. } = self.connection;
+        let broke_as_it_healed = |fault: &Fault| {
+            let Action::Partition(_, length) = fault.action else { return false };
+            let healed = fault.applied.start + length..fault.applied.end + length;
             length > self.service.tolerated_partition
-                && (overlap(&merging, handshake) && sides_differ || entered_at_wrong_side)
-        })
-    }
-
-    fn overtakes_replication(&self) -> bool {
-        let handshake = &self.connection.handshake;
-        let precedes_backend_change = |suspicion: &Fault| {
-            let since = suspicion.applied.start;
-            let is_change_since = |fault: &Fault| {
-                changes_backends(fault.action) && (since..handshake.end).contains(&fault.applied.start)
-            };
-            handshake.start <= since + PREVIOUS_TABLE && self.timeline.faults().any(is_change_since)
+                && overlap(&(fault.applied.start..healed.end + MERGE), handshake)
+                && (healed.start..healed.end + ALONE).contains(broke_at)
         };
-        self.connection.stage == Stage::Connected
-            && self.reached_wrong_backend()
-            && self.has_fault(handshake, changes_owners)
-            && self.timeline.faults().filter(|fault| loses_members(fault.action)).any(precedes_backend_change)
+        self.reached_wrong_server() && self.timeline.faults().any(broke_as_it_healed)
     }
 
     fn is_stalled_by_restarts(&self) -> bool {
@@ -257,37 +204,26 @@ impl Case<'_> {
             && restarts.count() >= 2
     }
 
-    fn meets_previous_record(&self) -> bool {
-        let Connection { handshake, server, broke_at, previous: Some(previous), .. } = self.connection else {
-            return false;
+    /// A server resets a connection that it does not know. With source NAT, members never guess a server.
+    fn reached_wrong_server(&self) -> bool {
+        let is_other_server = |sender: &Sender| match *sender {
+            Sender::Backend(number) => Some(number) != self.connection.server,
+            Sender::Member(id) => self.service.is_on_members && Some(id) != self.connection.server,
+            Sender::Unseen => false,
         };
-        let opened_in_split = self.timeline.faults().any(|fault| {
-            let Action::Split(_, length) = fault.action else { return false };
-            overlap(&(fault.applied.start..fault.applied.end + length), handshake)
-        });
-        opened_in_split
-            && self.reached_wrong_backend()
-            && *server != Some(previous.backend)
-            && *broke_at <= previous.until + CLOSING
-            && self.backends_changed(&(previous.since..handshake.end))
-    }
-
-    /// A backend resets a connection that it does not know. With source NAT, members never guess a backend.
-    fn reached_wrong_backend(&self) -> bool {
-        let was_reset = matches!(
-            self.error,
-            ErrorKind::ConnectionReset | ErrorKind::BrokenPipe | ErrorKind::NotConnected
-        );
-        was_reset && self.service.method != Method::Snat
+        self.connection.stage != Stage::Connecting
+            && self.service.method != Method::Snat
+            && self.connection.reset_by.iter().any(is_other_server)
     }
 
     fn repeated_its_syn(&self) -> bool {
         self.connection.handshake.end - self.connection.handshake.start >= REPEATED_SYN
     }
 
-    /// Returns the losses of members from `since` until the backup must have had the connection's record.
-    fn losses_while_young(&self, since: Instant) -> impl Iterator<Item = &Fault> {
-        let young = since..self.connection.handshake.end + YOUNG + self.service.link_delay;
+    /// Returns the losses of members from the first SYN until the backup must have had the connection's record.
+    fn losses_while_young(&self) -> impl Iterator<Item = &Fault> {
+        let handshake = &self.connection.handshake;
+        let young = handshake.start..handshake.end + YOUNG + self.service.link_delay;
         self.timeline
             .faults()
             .filter(move |fault| loses_members(fault.action) && overlap(&fault.applied, &young))

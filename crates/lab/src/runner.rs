@@ -20,6 +20,7 @@ use super::member::{BackendLine, Member, write_key};
 use super::metrics::{Interest, Scraper};
 use super::network::{World, WorldOptions, client_address, next_hops};
 use super::report::EventReport;
+use super::resets::ResetLog;
 use super::router::Routers;
 use super::services::{Services, nat_port};
 use super::topology::GUE_PORT;
@@ -271,6 +272,7 @@ impl Lab {
             options,
         };
         lab.backends = (1..=lab.options.backends).map(|number| lab.backend_line(number)).collect();
+        lab.facts.resets = lab.options.chaos.map(|_| ResetLog::start(&lab.world)).transpose()?;
         lab.start_decapsulators()?;
         lab.start_drawn_servers()?;
         Ok(lab)

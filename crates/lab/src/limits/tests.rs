@@ -1,5 +1,3 @@
-use std::collections::BTreeSet;
-
 use Action::{
     AddBackend, FailBackend, Join, Kill, Leave, Loss, MuteSite, Partition, Pause, Reload, Restart,
     RestartWith, Split,
@@ -7,6 +5,7 @@ use Action::{
 use ErrorKind::{ConnectionRefused, ConnectionReset, TimedOut};
 use Limit::*;
 use Observation::{Refusal, RemoteBackends};
+use Sender::{Backend, Member, Unseen};
 use Stage::{Connected, Connecting, Served};
 
 use super::*;
@@ -15,13 +14,11 @@ use crate::Mistake::WrongKey;
 const HASHED: Service = Service {
     port: 80,
     method: Method::L2,
-    has_least_connections: false,
     is_on_members: false,
     link_delay: Duration::ZERO,
     tolerated_partition: Duration::from_secs(2),
 };
 const SOURCE_NAT: Service = Service { method: Method::Snat, ..HASHED };
-const LEAST_CONNECTIONS: Service = Service { has_least_connections: true, ..HASHED };
 const ON_MEMBERS: Service = Service { is_on_members: true, ..HASHED };
 
 const VERDICT_CHANGE: Observation = Observation::VerdictChange { port: 80 };
@@ -35,8 +32,7 @@ struct Row<'a> {
     service: Service,
     handshake: (u64, u64),
     stage: Stage,
-    /// The backend of the tuple's previous connection, and when that one ended. It lasted a second.
-    previous: Option<(u32, u64)>,
+    reset_by: &'a [Sender],
     broke_at: u64,
     error: Option<ErrorKind>,
     faults: &'a [(u64, Action)],
@@ -59,11 +55,7 @@ impl Row<'_> {
             handshake: at(self.handshake.0)..at(self.handshake.1),
             stage: self.stage,
             server: (self.stage == Served).then_some(2),
-            previous: self.previous.map(|(backend, ms)| PreviousUse {
-                backend,
-                since: at(ms - 1000),
-                until: at(ms),
-            }),
+            reset_by: self.reset_by.iter().copied().collect(),
             waited_from: at(self.handshake.1),
             broke_at: at(self.broke_at),
             error: self.error,
@@ -80,7 +72,7 @@ const YOUNG_ROW: Row<'_> = Row {
     service: HASHED,
     handshake: (19_950, 19_951),
     stage: Served,
-    previous: None,
+    reset_by: &[Backend(1)],
     broke_at: 20_400,
     error: Some(ConnectionReset),
     faults: &[(19_500, AddBackend(Some(4))), (20_000, Kill(2))],
@@ -88,12 +80,6 @@ const YOUNG_ROW: Row<'_> = Row {
 };
 const DISAGREED_ROW: Row<'_> =
     Row { faults: &[(20_000, Kill(2))], observed: &[(19_700, disagreement(2, 80))], ..YOUNG_ROW };
-const REPEATED_ROW: Row<'_> = Row {
-    service: LEAST_CONNECTIONS,
-    handshake: (18_950, 19_951),
-    faults: &[(18_000, Loss(3, LENGTH)), (20_000, Kill(2))],
-    ..YOUNG_ROW
-};
 const TWO_ANSWERS_ROW: Row<'_> = Row {
     handshake: (20_000, 21_000),
     stage: Connected,
@@ -111,7 +97,7 @@ const REFUSED_ROW: Row<'_> = Row {
     service: SOURCE_NAT,
     handshake: (20_000, 20_001),
     stage: Connecting,
-    previous: None,
+    reset_by: &[Backend(1)],
     broke_at: 20_001,
     error: Some(ConnectionRefused),
     faults: &[(19_800, Leave(3))],
@@ -120,25 +106,16 @@ const REFUSED_ROW: Row<'_> = Row {
 const MERGE_ROW: Row<'_> = Row {
     service: ON_MEMBERS,
     handshake: (20_200, 20_201),
+    reset_by: &[Member(3)],
     faults: &[(17_000, Partition(3, LENGTH))],
-    ..YOUNG_ROW
-};
-const WRONG_SIDE_ROW: Row<'_> = Row { service: HASHED, handshake: (19_000, 19_001), ..MERGE_ROW };
-const OVERTAKEN_ROW: Row<'_> = Row {
-    stage: Connected,
-    faults: &[(11_000, Pause(2, LENGTH)), (17_000, AddBackend(Some(4))), (19_000, Join(Some(5)))],
     ..YOUNG_ROW
 };
 const RESTARTS_ROW: Row<'_> = Row {
     service: Service { method: Method::Gue, ..ON_MEMBERS },
     broke_at: 50_000,
     error: Some(TimedOut),
+    reset_by: &[],
     faults: &[(19_900, Restart(2)), (45_000, RestartWith(WrongKey, 2, LENGTH))],
-    ..YOUNG_ROW
-};
-const REUSED_ROW: Row<'_> = Row {
-    previous: Some((1, 2000)),
-    faults: &[(3000, AddBackend(Some(2))), (19_800, Split(3, Duration::from_secs(1)))],
     ..YOUNG_ROW
 };
 
@@ -153,7 +130,10 @@ fn limit_applies_only_if_all_its_conditions_hold() {
         (Row { handshake: (19_889, 19_890), service: distant, ..YOUNG_ROW }, Some(YoungConnection)),
         (Row { handshake: (20_050, 20_051), ..YOUNG_ROW }, None),
         (Row { error: None, ..YOUNG_ROW }, None),
-        (Row { error: Some(TimedOut), ..YOUNG_ROW }, None),
+        (Row { reset_by: &[], error: Some(TimedOut), ..YOUNG_ROW }, None),
+        (Row { reset_by: &[Backend(2)], ..YOUNG_ROW }, None),
+        (Row { reset_by: &[Member(1)], ..YOUNG_ROW }, None),
+        (Row { reset_by: &[Unseen], ..YOUNG_ROW }, None),
         (Row { service: SOURCE_NAT, ..YOUNG_ROW }, None),
         (Row { faults: &[(15_000, AddBackend(Some(4))), (20_000, Kill(2))], ..YOUNG_ROW }, None),
         (Row { faults: &[(19_500, AddBackend(Some(4))), (20_000, Leave(2))], ..YOUNG_ROW }, None),
@@ -164,12 +144,6 @@ fn limit_applies_only_if_all_its_conditions_hold() {
         (Row { observed: &[(19_700, disagreement(2, 81))], ..DISAGREED_ROW }, None),
         (Row { observed: &[(18_000, disagreement(2, 80))], ..DISAGREED_ROW }, None),
         (Row { observed: &[(23_000, disagreement(2, 80))], broke_at: 30_000, ..DISAGREED_ROW }, None),
-        //
-        (REPEATED_ROW, Some(RepeatedSyn)),
-        (Row { service: HASHED, ..REPEATED_ROW }, None),
-        (Row { handshake: (19_950, 19_951), ..REPEATED_ROW }, None),
-        (Row { handshake: (18_500, 19_501), ..REPEATED_ROW }, None),
-        (Row { faults: &[(20_000, Kill(2))], ..REPEATED_ROW }, None),
         //
         (TWO_ANSWERS_ROW, Some(TwoBackendsAnswer)),
         (Row { stage: Served, ..TWO_ANSWERS_ROW }, None),
@@ -184,34 +158,25 @@ fn limit_applies_only_if_all_its_conditions_hold() {
         //
         (REFUSED_ROW, Some(RefusalDuringHandover)),
         (Row { service: HASHED, ..REFUSED_ROW }, None),
+        (Row { reset_by: &[Member(1)], ..REFUSED_ROW }, None),
         (Row { error: Some(ConnectionReset), ..REFUSED_ROW }, None),
         (Row { observed: &[(15_000, Refusal)], ..REFUSED_ROW }, None),
         (Row { faults: &[(10_000, Leave(3))], ..REFUSED_ROW }, None),
         (Row { faults: &[(19_800, Reload(None))], ..REFUSED_ROW }, None),
         //
         (MERGE_ROW, Some(PartitionMerge)),
-        (Row { service: SOURCE_NAT, ..MERGE_ROW }, Some(PartitionMerge)),
-        (
-            Row { service: HASHED, observed: &[(20_100, disagreement(3, 80))], ..MERGE_ROW },
-            Some(PartitionMerge),
-        ),
+        (Row { handshake: (19_000, 19_001), ..MERGE_ROW }, Some(PartitionMerge)),
+        (Row { service: HASHED, reset_by: &[Backend(1)], ..MERGE_ROW }, Some(PartitionMerge)),
         (Row { service: HASHED, ..MERGE_ROW }, None),
+        (Row { service: SOURCE_NAT, reset_by: &[Backend(1)], ..MERGE_ROW }, None),
         (Row { service: on_a_wan, ..MERGE_ROW }, None),
-        (WRONG_SIDE_ROW, Some(PartitionMerge)),
-        (Row { handshake: (16_000, 16_001), ..WRONG_SIDE_ROW }, None),
-        (Row { broke_at: 19_500, ..WRONG_SIDE_ROW }, None),
-        (Row { broke_at: 22_500, ..WRONG_SIDE_ROW }, None),
-        (Row { service: SOURCE_NAT, ..WRONG_SIDE_ROW }, None),
-        (Row { service: on_a_wan, ..WRONG_SIDE_ROW }, None),
+        (Row { reset_by: &[Member(2)], ..MERGE_ROW }, None),
+        (Row { reset_by: &[], error: Some(TimedOut), ..MERGE_ROW }, None),
+        (Row { handshake: (16_000, 16_001), ..MERGE_ROW }, None),
+        (Row { handshake: (19_000, 19_001), broke_at: 19_500, ..MERGE_ROW }, None),
         (Row { handshake: (21_100, 21_101), broke_at: 21_200, ..MERGE_ROW }, None),
+        (Row { broke_at: 22_500, ..MERGE_ROW }, None),
         (Row { faults: &[(18_500, Partition(3, LENGTH / 2))], ..MERGE_ROW }, None),
-        //
-        (OVERTAKEN_ROW, Some(HandshakeOvertakesReplication)),
-        (Row { stage: Served, ..OVERTAKEN_ROW }, None),
-        (Row { handshake: (21_100, 21_101), broke_at: 21_200, ..OVERTAKEN_ROW }, None),
-        (Row { faults: &OVERTAKEN_ROW.faults[1..], ..OVERTAKEN_ROW }, None),
-        (Row { faults: &OVERTAKEN_ROW.faults[..2], ..OVERTAKEN_ROW }, None),
-        (Row { faults: &[(11_000, Pause(2, LENGTH)), (19_000, Join(Some(5)))], ..OVERTAKEN_ROW }, None),
         //
         (RESTARTS_ROW, Some(TunnelEndRestarts)),
         (Row { error: Some(ConnectionReset), ..RESTARTS_ROW }, None),
@@ -220,18 +185,6 @@ fn limit_applies_only_if_all_its_conditions_hold() {
         (Row { faults: &RESTARTS_ROW.faults[1..], ..RESTARTS_ROW }, None),
         (Row { faults: &[(19_900, Restart(2)), (45_000, Restart(3))], ..RESTARTS_ROW }, None),
         (Row { faults: &[(10_000, Restart(2)), (45_000, Restart(2))], ..RESTARTS_ROW }, None),
-        //
-        (REUSED_ROW, Some(ReusedTuple)),
-        (Row { stage: Connected, ..REUSED_ROW }, Some(ReusedTuple)),
-        (Row { previous: None, ..REUSED_ROW }, None),
-        (Row { previous: Some((2, 2000)), ..REUSED_ROW }, None),
-        (Row { previous: Some((1, 10_000)), ..REUSED_ROW }, None),
-        (Row { broke_at: 79_000, ..REUSED_ROW }, None),
-        (Row { handshake: (19_700, 19_701), ..REUSED_ROW }, None),
-        (Row { handshake: (21_000, 21_001), broke_at: 21_200, ..REUSED_ROW }, None),
-        (Row { error: Some(TimedOut), ..REUSED_ROW }, None),
-        (Row { service: SOURCE_NAT, ..REUSED_ROW }, None),
-        (Row { faults: &[(3000, AddBackend(Some(2))), (20_000, Kill(3))], ..REUSED_ROW }, None),
     ] {
         assert_eq!(row.limit(), expected, "{row:#?}");
     }
@@ -256,16 +209,7 @@ fn one_fault_alone_explains_nothing_but_a_merge() {
     let observed = &[(20_500, VERDICT_CHANGE)];
     let mut found = Vec::new();
     for action in actions {
-        for row in [
-            YOUNG_ROW,
-            REPEATED_ROW,
-            TWO_ANSWERS_ROW,
-            REFUSED_ROW,
-            MERGE_ROW,
-            OVERTAKEN_ROW,
-            RESTARTS_ROW,
-            REUSED_ROW,
-        ] {
+        for row in [YOUNG_ROW, TWO_ANSWERS_ROW, REFUSED_ROW, MERGE_ROW, RESTARTS_ROW] {
             let limit_at = |ms| Row { faults: &[(ms, action)], observed, ..row }.limit();
             found.extend((10_000..22_000).step_by(50).filter_map(limit_at).map(|limit| (action, limit)));
         }

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use super::super::action::Action;
 use super::super::chaos_report::BrokenReport;
 use super::super::draw::{DrawnService, Role};
 use super::super::limits::{self, Connection, Observation, Service, Stage, Timeline};
-use super::super::services::{NAME, ServiceChange};
+use super::super::resets::{ResetLog, Sender};
+use super::super::services::NAME;
 use super::super::topology::SERVICE_PORT;
 use super::super::traffic::Broken;
 use super::Lab;
@@ -23,6 +23,8 @@ type Verdicts = BTreeMap<(u32, u16), BTreeSet<String>>;
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) timeline: Timeline,
+    /// `None` unless the run is chaos.
+    pub(super) resets: Option<ResetLog>,
     /// The verdicts of the latest sample.
     verdicts: Verdicts,
 }
@@ -85,7 +87,11 @@ impl Lab {
 
     /// Describes a broken connection of a drawn service, or of the first service if `None`, and names its limit.
     pub(super) fn judge(&self, drawn: Option<DrawnService>, broken: &Broken) -> BrokenReport {
-        let connection = connection_of(broken);
+        let mut connection = connection_of(broken);
+        if let Some((resets, client)) = self.facts.resets.as_ref().zip(broken.source) {
+            let service = drawn.map_or(self.world.target(), |service| service.target(self.options.ipv6));
+            connection.reset_by = resets.senders(client, service, &(connection.handshake.start..broken.at));
+        }
         let opened = connection.handshake.start;
         let timeline = &self.facts.timeline;
         let waited = connection.waited_from..broken.at;
@@ -97,7 +103,7 @@ impl Lab {
         BrokenReport {
             id: broken.id,
             kind: broken.live.map(|live| live.kind.name().to_owned()),
-            source: broken.live.map(|live| live.source),
+            source: broken.source,
             backend: broken.backend,
             cause: broken.cause.clone(),
             during: window.map(|window| window.what.clone()).unwrap_or_default(),
@@ -106,25 +112,17 @@ impl Lab {
             age_s: (broken.at - opened).as_secs_f64(),
             handshake_s: (connection.handshake.end - opened).as_secs_f64(),
             faults: in_force.map(|fault| fault.action.to_string()).collect(),
-            limit: limits::explain(&connection, self.service_at(drawn, opened), timeline),
+            reset_by: connection.reset_by.iter().map(Sender::to_string).collect(),
+            limit: limits::explain(&connection, self.service_of(drawn), timeline),
         }
     }
 
-    /// Returns a service's settings at the time when a connection opened.
-    fn service_at(&self, drawn: Option<DrawnService>, opened: Instant) -> Service {
+    fn service_of(&self, drawn: Option<DrawnService>) -> Service {
         let options = &self.options;
-        let earlier = self.facts.timeline.faults().filter(|fault| fault.applied.start <= opened);
-        let changes =
-            earlier.filter(|fault| fault.action == Action::ChangeServices(ServiceChange::ChangeBalance));
-        let settings = match drawn {
-            Some(service) => service.balance(options, changes.count() as u32),
-            None => &options.service_lines,
-        };
         let shares_connections = options.sites > 1 && !options.has_local_sites();
         Service {
             port: drawn.map_or(SERVICE_PORT, |service| service.port),
             method: drawn.map_or(options.method(), |service| service.method),
-            has_least_connections: settings.contains("least_connections"),
             is_on_members: drawn.is_some_and(|service| service.role == Role::OnMembers),
             link_delay: if shares_connections { options.site_delay } else { Duration::ZERO },
             tolerated_partition: if options.profile() == "wan" { TOLERATED_ON_WAN } else { TOLERATED_ON_LAN },
@@ -143,7 +141,7 @@ fn connection_of(broken: &Broken) -> Connection {
         handshake,
         stage,
         server: broken.backend,
-        previous: broken.live.and_then(|live| live.previous),
+        reset_by: BTreeSet::new(),
         waited_from,
         broke_at: broken.at,
         error: broken.error,

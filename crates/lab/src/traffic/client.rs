@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use socket2::{Domain, Socket, Type};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -102,8 +103,14 @@ async fn connection(
     ledger: Arc<Ledger>,
     stop: watch::Receiver<bool>,
 ) {
-    let mut progress =
-        Progress { id, backend: None, error: None, waiting_since: Instant::now(), ledger: &ledger };
+    let mut progress = Progress {
+        id,
+        source: None,
+        backend: None,
+        error: None,
+        waiting_since: Instant::now(),
+        ledger: &ledger,
+    };
     match converse(id, kind, &options, &mut progress, stop).await {
         Ok(()) => ledger.note_completed(id),
         Err(cause) => {
@@ -111,6 +118,7 @@ async fn connection(
             let broken = Broken {
                 since: Some(since),
                 error: progress.error,
+                source: progress.source,
                 ..Broken::new(id, cause, false, progress.backend)
             };
             ledger.note_broken(broken);
@@ -120,6 +128,7 @@ async fn connection(
 
 struct Progress<'a> {
     id: u64,
+    source: Option<SocketAddr>,
     backend: Option<u32>,
     error: Option<io::ErrorKind>,
     /// The start of the current wait. A failure is attributed to this time.
@@ -176,7 +185,7 @@ async fn converse(
     let ledger = progress.ledger;
     ledger.note_attempt();
     let start = Instant::now();
-    let mut stream = match timeout(NO_PROGRESS, connect(id, options)).await {
+    let mut stream = match timeout(NO_PROGRESS, connect(id, options, &mut progress.source)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return Err(progress.fail("connect", &error)),
         Err(_) => return Err(progress.time_out("connect: no response")),
@@ -263,13 +272,24 @@ async fn converse(
 }
 
 /// Connects to the service from the address of connection `id`.
-async fn connect(id: u64, options: &TrafficOptions) -> io::Result<TcpStream> {
+/// Sets `source` as soon as the SYN has left, so that it is known even if the connect fails.
+async fn connect(
+    id: u64,
+    options: &TrafficOptions,
+    source: &mut Option<SocketAddr>,
+) -> io::Result<TcpStream> {
     let v6 = options.target.is_ipv6();
-    let socket = if v6 { TcpSocket::new_v6() } else { TcpSocket::new_v4() }?;
+    let socket = Socket::new(Domain::for_address(options.target), Type::STREAM.nonblocking(), None)?;
     if let Some(index) = id.checked_rem(options.addresses.into()) {
-        socket.bind(SocketAddr::new(client_address(v6, index as u16 + 1), 0))?;
+        socket.bind(&SocketAddr::new(client_address(v6, index as u16 + 1), 0).into())?;
     }
-    socket.connect(options.target).await
+    match socket.connect(&options.target.into()) {
+        Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => return Err(error),
+        _ => *source = socket.local_addr()?.as_socket(),
+    }
+    let stream = TcpStream::from_std(socket.into())?;
+    stream.writable().await?;
+    stream.take_error()?.map_or(Ok(stream), Err)
 }
 
 /// Waits for the server to close. A delay of `expected` does not count as a gap.

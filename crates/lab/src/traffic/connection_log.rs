@@ -60,6 +60,8 @@ pub struct Broken {
     pub by_server: bool,
     /// The backend that serves the connection, if known.
     pub backend: Option<u32>,
+    /// The client's address and port, if known.
+    pub source: Option<SocketAddr>,
     /// The start of the wait that failed. If `None`, the failure is attributed to the time at which it was detected.
     pub since: Option<Instant>,
     /// The time at which the failure was detected.
@@ -71,7 +73,17 @@ pub struct Broken {
 impl Broken {
     /// Describes a failure of connection `id` that was detected just now.
     pub fn new(id: u64, cause: String, by_server: bool, backend: Option<u32>) -> Self {
-        Self { id, cause, error: None, by_server, backend, since: None, at: Instant::now(), live: None }
+        Self {
+            id,
+            cause,
+            error: None,
+            by_server,
+            backend,
+            source: None,
+            since: None,
+            at: Instant::now(),
+            live: None,
+        }
     }
 }
 
@@ -305,6 +317,7 @@ impl Ledger {
         let mut state = self.state();
         state.failures.extend(broken.since.map(|since| since..Instant::now()));
         broken.live = state.live.get(&broken.id).copied();
+        broken.source = broken.source.or(broken.live.map(|live| live.source));
         if !broken.by_server {
             state.end(broken.id);
         }

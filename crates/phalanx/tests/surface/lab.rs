@@ -11,7 +11,11 @@ use super::inventory::{JsonField, assert_kept};
 /// The releases' inventories list the [`JsonField`]s of the output of `phalanx lab --json`.
 #[test]
 fn released_report_fields_are_serialised() {
-    let broken = BrokenReport { faults: vec![String::new()], ..BrokenReport::default() };
+    let broken = BrokenReport {
+        faults: vec![String::new()],
+        reset_by: vec![String::new()],
+        ..BrokenReport::default()
+    };
     let chaos = ChaosReport {
         kinds: vec![Default::default()],
         broken: vec![broken],

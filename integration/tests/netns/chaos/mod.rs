@@ -97,7 +97,18 @@ fn chaos_with_affinity_breaks_nothing() {
 
 #[test]
 fn chaos_breaks_connections_without_replication() {
-    assert_unexplained(lossy(without_replication(chaos(Topology::Lan))));
+    let report = lossy(without_replication(chaos(Topology::Lan)));
+    // A member without the record guesses a backend, which resets the connection.
+    let broken = &report.chaos.as_ref().expect("a report of chaos").broken;
+    let mut resets = broken.iter().filter(|one| one.cause.contains("reset")).peekable();
+    assert!(resets.peek().is_some(), "{broken:?}");
+    for one in resets {
+        let own = one.backend.map(|number| format!("backend {number}"));
+        let is_other_backend =
+            |sender: &String| sender.starts_with("backend") && Some(sender) != own.as_ref();
+        assert!(matches!(&one.reset_by[..], [sender] if is_other_backend(sender)), "{one:?}");
+    }
+    assert_unexplained(report);
 }
 
 /// The router loses the hand-offs of some requests. The members' own probes have other sizes, so no member fails over.

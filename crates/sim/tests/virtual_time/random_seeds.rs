@@ -135,7 +135,7 @@ fn exposing_run(fault: Fault) -> (Options, u64) {
     let harsh = Options { harsh: true, ..plain };
     match fault {
         Fault::CacheUsedForSyn => (plain, 21),
-        Fault::CacheNotInvalidated => (harsh, 34),
+        Fault::CacheNotInvalidated => (harsh, 87),
         Fault::NotInherited => (plain, 56),
         Fault::RecoveredOverwrites => (plain, 46),
         Fault::BootTakenForRefutation => (plain, 496),

@@ -37,7 +37,7 @@ fn every_planted_fault_of_source_nat_is_caught() {
     for (fault, checker, options, promising) in [
         (Fault::AnswerNotAwaited, "private", Options { harsh: true, ..plain }, 3),
         (Fault::SourceNotClaimed, "sticky", plain, 4),
-        (Fault::SynSkipsBackup, "sticky", Options { calm: true, ..plain }, 31),
+        (Fault::SynSkipsBackup, "sticky", Options { calm: true, ..plain }, 7),
     ] {
         assert_caught(fault, checker, options, promising);
     }

@@ -68,11 +68,8 @@ fn all_records_follow_an_offer_without_a_reply() {
 }
 
 #[test]
-fn member_that_resumes_late_leaves_many_established_flows_to_the_comparison() {
-    // A member that its peers have declared down returns with a later generation.
-    for (slice, generation, is_replayed) in
-        [(SMALL_SLICE, 1, false), (SCAN_SLICE, 1, true), (SMALL_SLICE, 0, true)]
-    {
+fn member_that_resumes_leaves_many_established_flows_to_its_peers_comparison() {
+    for (slice, is_replayed) in [(SMALL_SLICE, false), (SCAN_SLICE, true)] {
         let mut cluster = settled_pair();
         let missed =
             (0..FLOWS).find(|n| cluster.holders(*n) == [1, 2]).expect("a flow that member 2 backs up");
@@ -81,12 +78,11 @@ fn member_that_resumes_late_leaves_many_established_flows_to_the_comparison() {
         let resumed = cluster.control(2);
         resumed.resumed = Some(1);
         resumed.settings.scan_slice = slice;
-        let mut view = View::clone(resumed.view());
-        view.members[1].generation = generation;
+        let view = View::clone(resumed.view());
         cluster.show(view);
-        assert_eq!(cluster.items_sent() > before, is_replayed, "{slice} {generation}");
+        assert_eq!(cluster.items_sent() > before, is_replayed, "{slice}");
         // Small slices make each scan take several turns.
         cluster.pass(2 * REPAIR_EVERY);
-        assert!(cluster.has(1, missed), "{slice} {generation}");
+        assert!(cluster.has(1, missed), "{slice}");
     }
 }

@@ -63,17 +63,26 @@ struct Indexed {
     services: Vec<(ServiceKey, u16)>,
 }
 
+impl Count {
+    /// Whether this count can answer a request. One of an earlier view would leave some connections to a member that is no
+    /// longer asked.
+    fn serves(&self, now: Instant, wanted: Counting, settled_view: Option<u64>) -> bool {
+        now < self.reused_until
+            && self.settled_view == settled_view
+            && (self.counting == Counting::Exact || wanted == Counting::Incremental)
+    }
+}
+
 impl FlowCounter {
     /// Counts the flow table, unless that was done a moment ago. Blocks.
     pub(super) fn count(&mut self, member: &MemberHandle, wanted: Counting) -> Arc<Count> {
         let began = Instant::now();
-        if let Some(count) = &self.latest
-            && began < count.reused_until
-            && (count.counting == Counting::Exact || wanted == Counting::Incremental)
+        let status = member.shared.status.load_full();
+        if let Some(count) =
+            self.latest.as_ref().filter(|count| count.serves(began, wanted, status.settled_view()))
         {
             return Arc::clone(count);
         }
-        let status = member.shared.status.load_full();
         let (counts, counting) = self.read(began, member, &status, wanted);
         let count = Count {
             began,
@@ -142,5 +151,40 @@ impl FlowCounter {
         self.indexed =
             index.map(|index| Indexed { index, built_at: now, table: Arc::clone(&status.table), services });
         (counts, Counting::Exact)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Counting::{Exact, Incremental};
+    use super::*;
+
+    #[test]
+    fn count_is_reused_briefly_in_the_same_view_if_it_is_exact_enough() {
+        let began = Instant::now();
+        for (counting, age, wanted, view, expected) in [
+            (Exact, Duration::ZERO, Exact, Some(1), true),
+            (Exact, Duration::ZERO, Incremental, Some(1), true),
+            (Incremental, Duration::ZERO, Incremental, Some(1), true),
+            (Incremental, Duration::ZERO, Exact, Some(1), false),
+            (Exact, REUSE.0, Exact, Some(1), false),
+            (Exact, Duration::ZERO, Exact, Some(2), false),
+            (Exact, Duration::ZERO, Exact, None, false),
+        ] {
+            let (flows, counts) = Default::default();
+            let count = Count {
+                began,
+                reused_until: began + REUSE.0,
+                counting,
+                settled_view: Some(1),
+                flows,
+                counts,
+            };
+            assert_eq!(
+                count.serves(began + age, wanted, view),
+                expected,
+                "{counting:?} {age:?} {wanted:?} {view:?}"
+            );
+        }
     }
 }

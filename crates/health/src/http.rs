@@ -166,7 +166,12 @@ fn parse_header(bytes: &[u8], method: HttpMethod) -> io::Result<Option<(usize, u
     }
     let mut fields = [httparse::EMPTY_HEADER; MAX_FIELDS];
     let mut header = httparse::Response::new(&mut fields);
-    let parsed = header.parse(bytes).map_err(|error| invalid(&error.to_string()))?;
+    // A client must accept folded lines, and spaces before a colon are a common mistake (RFC 9112 §5.1 and §5.2).
+    let parsed = httparse::ParserConfig::default()
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .allow_spaces_after_header_name_in_responses(true)
+        .parse_response(&mut header, bytes)
+        .map_err(|error| invalid(&error.to_string()))?;
     let httparse::Status::Complete(length) = parsed else { return Ok(None) };
     let status =
         header.code.filter(|status| *status >= 100).ok_or_else(|| invalid("invalid response status"))?;
@@ -260,6 +265,8 @@ mod tests {
             (Get, "200 OK\r\nContent-Length: 2\r\n\r\nokay", "200 ok"),
             (Get, "200 OK\ncontent-length: 2, 2\n\nok", "200 ok"),
             (Get, "200\r\n\r\nok", "200 ok"),
+            (Get, "200 OK\r\nx: a\r\n\tb\r\ncontent-length:\r\n 2\r\n\r\nokay", "200 ok"),
+            (Get, "200 OK\r\ncontent-length : 2\r\n\r\nokay", "200 ok"),
             (Get, "200 OK\r\ncontent-length: 2\r\ncontent-length: 3\r\n\r\nok", "invalid content-length"),
             (Get, "200 OK\r\ncontent-length: two\r\n\r\nok", "invalid content-length"),
             (Head, "200 OK\r\ncontent-length: 2\r\n\r\n", "200 "),

@@ -386,8 +386,13 @@ impl Actions<'_> {
                 !backends.contains(&one.key()) && one.effective_weight() > 0 && (is_healthy || !healthy)
             })
         };
+        let mut drained = service.backends.iter().filter(|one| backends.contains(&one.key()));
+        let are_unhealthy =
+            drained.all(|one| self.health.is_unhealthy(service.key(), service.backend_id(one)));
         let why = match (has_other(true), has_other(false)) {
             (true, _) => return Ok(()),
+            // The service has lost these backends already.
+            (false, true) if are_unhealthy => return Ok(()),
             (false, true) => "the others are unhealthy or not checked yet",
             (false, false) => "no other backend accepts new connections",
         };

@@ -472,6 +472,8 @@ fn drain_of_the_last_backend_or_owner_needs_force() {
     for (backends, members, order, reason) in [
         ("..x", ".", first_backend(), ""),
         (".xx", ".", first_backend(), "the others are unhealthy"),
+        ("xxx", ".", first_backend(), ""),
+        ("xdd", ".", first_backend(), "no other backend accepts"),
         (".de", ".", first_backend(), "no other backend accepts"),
         ("f..", ".", Order { for_ms: Some(1000), ..first_backend() }, "run `phalanx undrain` first"),
         ("d..", ".", Order { for_ms: Some(1000), ..first_backend() }, ""),

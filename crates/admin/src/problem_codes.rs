@@ -78,20 +78,21 @@ codes! {
         "A backend fails its health checks, and gets no new connections"
         "Repair the server or its setup, starting from the reason that the problem names";
     /// The problem is a warning until clients have failed for 8 s.
-    /// Members judge the handshakes of the last 48 s, so it can last until 70 s after the repair.
+    /// Members judge the handshakes of the last 48 s, so a warning can remain until 70 s after the repair.
     /// See [clients cannot connect](../on-call/symptoms.md#clients-cannot-connect-although-the-backends-are-healthy).
     ServiceHandshakesFail = "service_handshakes_fail" Critical clear_after 15
         "Clients' SYNs reach a service, but a twentieth or more of their handshakes do not complete"
         "Check the likely causes that the problem names; `phalanx doctor` tests some of them";
     /// The problem is a warning until clients have failed for 8 s, while [retries](../set-up/source-nat.md#retries) on other
     /// backends serve them, and while the backend is ejected.
-    /// Members judge the handshakes of the last 48 s, so it can last until 70 s after the repair.
+    /// Members judge the handshakes of the last 48 s, so a warning can remain until 70 s after the repair.
     /// See [clients cannot connect](../on-call/symptoms.md#clients-cannot-connect-although-the-backends-are-healthy), and
     /// [ejection](../operate/failed-backends.md#backends-that-pass-their-checks-and-fail-their-clients).
     BackendHandshakesFail = "backend_handshakes_fail" Critical clear_after 15
         "Some or all handshakes with one backend do not complete, while those with others do"
         "Drain the backend, and compare it with one that works, starting from the likely causes that the problem names";
     /// Members report it only if a `dns` check, or a `udp` check with an expected reply, passes on the backends' own port.
+    /// They count replies by service, so they do not notice if only some backends' replies are missing.
     /// See [NAT](../set-up/nat.md#set-it-up).
     ServiceRepliesMissing = "service_replies_missing" Critical clear_after 10
         "Clients' datagrams reach a UDP service with NAT, but no reply passes a member"
@@ -233,6 +234,7 @@ codes! {
         "A member has failed, or is cut off"
         "Restart it, or let its gossip pass if it is running, and change no other member until the rest are safe to lose";
     /// It is reported at once if the member waits for a successor, or for a running cluster that it cannot reach.
+    /// The problem is a warning if the member hears an active member.
     /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other).
     MemberCannotJoin = "member_cannot_join" Critical raise_after 10
         "A member has not joined its cluster, and takes no traffic"

@@ -65,9 +65,12 @@ impl Sign {
             Self::NoCarrier | Self::NoRoute => (5, None),
         }
     }
-}
 
-impl Sign {
+    /// Whether the sign comes from an active member, which serves the clients. A forwarder also answers without its daemon.
+    pub const fn shows_active_member(&self) -> bool {
+        matches!(self, Self::Greeting(_) | Self::Hello { is_starting: false, .. })
+    }
+
     /// Returns the sign and its remedy as a sentence. `name` gives the members' names.
     pub fn describe(&self, name: impl Fn(MemberId) -> String) -> String {
         const FIREWALL: &str = "check that firewalls allow UDP on cluster.gossip_port in both directions";

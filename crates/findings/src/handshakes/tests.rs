@@ -310,6 +310,10 @@ fn manual_says_how_long_a_problem_outlasts_its_cause() {
         let definition = code.definition();
         // A handshake fails after 4 s, and the members scan and judge within another 3 s.
         let limit = longest + 7 + definition.clear_after.as_secs();
-        assert!(definition.details.contains(&format!("last {longest} s, so it can last until {limit} s")));
+        assert!(
+            definition
+                .details
+                .contains(&format!("last {longest} s, so a warning can remain until {limit} s"))
+        );
     }
 }

@@ -206,11 +206,14 @@ impl Membership {
         let misses_successors = waited < *awaited_for
             && !self.is_resuming()
             && !self.peers().any(|member| successors.contains(&member.id));
+        let sign = self.joining.signs.current(now).find(|sign| self.counts(now, sign));
+        // An active member that this one cannot reach says more than a successor that it misses.
+        let blames_successor = misses_successors && !sign.is_some_and(Sign::shows_active_member);
         if waited < wait {
             Step::Wait(JoinWait::Seeds)
-        } else if let Some(successor) = successors.first().filter(|_| misses_successors) {
+        } else if let Some(successor) = successors.first().filter(|_| blames_successor) {
             Step::Wait(JoinWait::Successor(*successor))
-        } else if let Some(sign) = self.joining.signs.current(now).find(|sign| self.counts(now, sign)) {
+        } else if let Some(sign) = sign {
             Step::Wait(JoinWait::Cluster(sign.clone()))
         } else if let Some(sign) = self
             .joining

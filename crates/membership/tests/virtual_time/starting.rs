@@ -160,6 +160,18 @@ fn member_that_has_just_left_forms_no_cluster_until_it_knows_a_successor_or_the_
 }
 
 #[test]
+fn member_that_has_just_left_names_an_active_member_that_it_hears_rather_than_its_successor() {
+    for is_starting in [true, false] {
+        let sign = Sign::Hello { member: MemberId(2), interface: "eth0".to_owned(), is_starting };
+        let mut cluster = empty(1);
+        cluster.add(Config { successors: (vec![MemberId(2)], 25 * SECOND), ..lan(3) }).unwrap();
+        show(&mut cluster, 0, &sign, 10);
+        let expected = if is_starting { JoinWait::Successor(MemberId(2)) } else { JoinWait::Cluster(sign) };
+        assert_eq!(wait_of(&cluster, 0), Some(expected));
+    }
+}
+
+#[test]
 fn joining_member_says_what_it_waits_for() {
     let mut cluster = empty(1);
     cluster.add(Config { hold_joining: true, ..lan(1) }).unwrap();

@@ -49,13 +49,16 @@ impl CompatibilityMonitor {
     /// Reports why this member is still joining. Call it on every tick, because the problem keeps the member not ready.
     pub(super) fn update_join(&self, membership: &Membership, now: Instant) {
         let waiting = membership.join_wait(now).map(|wait| match wait {
-            JoinWait::Cluster(_) => condition!(
-                Code::MemberCannotJoin,
-                Severity::NotReady,
-                "cannot reach the running cluster",
-                wait.describe(named)
-            )
-            .at_once(),
+            JoinWait::Cluster(ref sign) => {
+                let apart = condition!(
+                    Code::MemberCannotJoin,
+                    Severity::NotReady,
+                    "cannot reach the running cluster",
+                    wait.describe(named)
+                )
+                .at_once();
+                if sign.shows_active_member() { apart.while_clients_are_served() } else { apart }
+            }
             _ => {
                 let joining = condition!(
                     Code::MemberCannotJoin,

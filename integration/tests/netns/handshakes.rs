@@ -133,7 +133,12 @@ fn backend_without_a_reply_route_is_a_problem_until_it_has_one(patience: Duratio
     clients.until(SOON, "the backend is a problem", || culprits(&site) == [first_backend(&site)]);
     assert!(problems(&site)[0]["detail"].to_string().contains("no route to the clients"));
     clients.during(Duration::from_secs(3), || assert!(is_ejected(&site, [false; 2]), "ejection is optional"));
+    let has_severity = |severity: &str| problems(&site).iter().any(|one| one["severity"] == severity);
+    clients.until(SOON, "the problem is critical", || has_severity("critical"));
     set_route(&site, 0, true);
+    clients.until(SOON, "the problem is only a warning", || {
+        has_severity("warning") && !has_severity("critical")
+    });
     clients.until(ENDS_WITHIN, "the problem ends", || culprits(&site).is_empty());
 }
 

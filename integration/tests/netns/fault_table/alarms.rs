@@ -21,8 +21,8 @@ const LASTING: Duration = Duration::from_secs(15);
 
 /// How long a critical problem may outlast the clients' failures.
 const AFTERMATH: Duration = Duration::from_secs(5);
-/// The same for the problems of handshakes, as the reference says.
-const AFTERMATH_OF_HANDSHAKES: Duration = Duration::from_secs(70);
+/// The same for the problems of handshakes, which end only once clients have connected for 5 s.
+const AFTERMATH_OF_HANDSHAKES: Duration = Duration::from_secs(15);
 
 const PERIOD: Duration = Duration::from_millis(500);
 

@@ -12,6 +12,9 @@ use crate::{Candidate, Options};
 /// The connections per second, in ascending order, so that no rate pays for the records of an earlier one.
 const RATES: [u32; 3] = [0, 100, 1_000];
 
+/// The handover of the members' start lasts for the default `linger`. Meanwhile they do not batch the records of source NAT.
+const HANDOVER: Duration = Duration::from_secs(60);
+
 /// After this time the members batch their records, and remove as many as they create.
 const WARM_UP: Duration = Duration::from_secs(15);
 
@@ -51,6 +54,7 @@ pub(crate) fn run(options: &Options, candidates: &[Candidate]) -> Result<()> {
         names.push(name);
         pairs.push(pair);
     }
+    thread::sleep(HANDOVER.saturating_sub(WARM_UP / 2));
     let mut rows = Vec::new();
     for rate in options.rate.map_or(RATES.to_vec(), |rate| vec![rate]) {
         let rounds = measure(options, &pairs, rate)?;

@@ -36,7 +36,11 @@ pub(super) struct Watch {
 }
 
 /// The problems that a [`Watch`] has seen.
-pub(super) struct Alarms(Vec<Listed>);
+pub(super) struct Alarms {
+    listed: Vec<Listed>,
+    /// Each side of a partition keeps a floating IP, so `split_brain` announces two active servers.
+    pub(super) has_split_floating_ip: bool,
+}
 
 /// A problem in one reply.
 struct Listed {
@@ -69,14 +73,15 @@ impl Watch {
     /// Call it while the clients still run.
     pub(super) fn finish(self) -> Alarms {
         drop(self.alive);
-        Alarms(self.pollers.into_iter().flat_map(|poller| poller.join().unwrap()).collect())
+        let listed = self.pollers.into_iter().flat_map(|poller| poller.join().unwrap()).collect();
+        Alarms { listed, has_split_floating_ip: false }
     }
 }
 
 impl Alarms {
     /// The codes of the problems of either severity in that time.
     pub(super) fn codes(&self, time: &Range<Instant>) -> BTreeSet<String> {
-        self.0.iter().filter(|one| time.contains(&one.at)).map(|one| one.code.clone()).collect()
+        self.listed.iter().filter(|one| time.contains(&one.at)).map(|one| one.code.clone()).collect()
     }
 
     /// Prints both verdicts, and describes what is wrong. `failures` has the times at which clients were not served.
@@ -91,11 +96,13 @@ impl Alarms {
     ) -> Option<String> {
         let outages = merged(failures);
         let counts = |one: &&Listed| one.is_critical && cut_off.is_none_or(|id| one.seen_by != [id]);
-        let critical = || self.0.iter().filter(counts);
+        let critical = || self.listed.iter().filter(counts);
 
         let unfounded = critical().filter(|one| !outages.iter().any(|outage| one.follows_from(outage)));
+        let is_excepted =
+            |code: &&str| EXCEPTIONS.contains(code) || self.has_split_floating_ip && *code == "split_brain";
         let (excepted, false_alarms): (BTreeSet<&str>, BTreeSet<&str>) =
-            unfounded.map(|one| one.code.as_str()).partition(|code| EXCEPTIONS.contains(code));
+            unfounded.map(|one| one.code.as_str()).partition(is_excepted);
 
         let lasting = || outages.iter().filter(|outage| outage.end - outage.start >= LASTING);
         let is_reported = |start: Instant| critical().any(|one| (start..=start + LASTING).contains(&one.at));
@@ -162,7 +169,8 @@ fn only_a_false_alarm_or_a_silent_outage_fails() {
     ] {
         let listed = Listed { at: at(second), code: code.to_owned(), is_critical: true, seen_by: vec![1] };
         let failures = failures.iter().map(|(from, to)| at(*from)..at(*to)).collect();
-        let found = Alarms(vec![listed]).judge("| control |", failures, cut_off).unwrap_or_default();
+        let alarms = Alarms { listed: vec![listed], has_split_floating_ip: false };
+        let found = alarms.judge("| control |", failures, cut_off).unwrap_or_default();
         assert!(
             found.contains(expected) && found.is_empty() == expected.is_empty(),
             "{code} at {second}: {found}"

@@ -124,7 +124,8 @@ fn run_cell(site: &mut Site, target: Target, fault: Fault, cell: &str) -> (Strin
     let repaired = Instant::now();
     fault.repair(site, id, injected);
     site.until_settled();
-    let alarms = watch.finish();
+    let mut alarms = watch.finish();
+    alarms.has_split_floating_ip = (site.recipe, fault) == (Recipe::FloatingIp, Fault::HandOffsBlocked);
     let outcome = traffic.finish();
     let gone = fault.takes_server(site.recipe).then_some(id);
     failures.extend(outcome.broken(gone, |kind| fault.may_break(site.recipe, kind)));

@@ -189,7 +189,7 @@ impl SiteReach<'_> {
             ),
             None if site.members + site.lost == 0 => (
                 "and have met none since they started, so that site or the link to it is down, \
-                 or no member.remote_seeds connects the two"
+                 or no seed connects the two"
                     .to_owned(),
                 "when it returns",
             ),

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
+use phalanx_integration::clients::LONGEST_WAIT;
 use phalanx_integration::http;
 use phalanx_lab::netns::Netns;
 
@@ -94,6 +95,7 @@ impl Alarms {
         failures: Vec<Range<Instant>>,
         cut_off: Option<u32>,
     ) -> Option<String> {
+        let certain_outages = merged(failures.iter().map(certain_part).collect());
         let outages = merged(failures);
         let counts = |one: &&Listed| one.is_critical && cut_off.is_none_or(|id| one.seen_by != [id]);
         let critical = || self.listed.iter().filter(counts);
@@ -104,7 +106,7 @@ impl Alarms {
         let (excepted, false_alarms): (BTreeSet<&str>, BTreeSet<&str>) =
             unfounded.map(|one| one.code.as_str()).partition(is_excepted);
 
-        let lasting = || outages.iter().filter(|outage| outage.end - outage.start >= LASTING);
+        let lasting = || certain_outages.iter().filter(|outage| outage.end - outage.start >= LASTING);
         let is_reported = |start: Instant| critical().any(|one| (start..=start + LASTING).contains(&one.at));
         let silent = lasting().filter(|outage| !is_reported(outage.start)).count();
 
@@ -138,6 +140,13 @@ fn poll(host: &Netns) -> Vec<Listed> {
     problems.into_iter().map(listed).collect()
 }
 
+/// Returns the part of a client's wait in which the service has certainly failed. TCP doubles its timeout, so the last
+/// retransmission that was lost has left after half of the wait.
+fn certain_part(wait: &Range<Instant>) -> Range<Instant> {
+    let length = wait.end - wait.start;
+    wait.start..wait.start + (length / 2).max(LONGEST_WAIT.min(length))
+}
+
 /// Joins the times that overlap.
 fn merged(mut times: Vec<Range<Instant>>) -> Vec<Range<Instant>> {
     times.sort_by_key(|time| time.start);
@@ -163,9 +172,11 @@ fn only_a_false_alarm_or_a_silent_outage_fails() {
         ("several_primaries", 3, &[], None, ""),
         ("split_brain", 7, &[(0, 3)], None, ""),
         ("split_brain", 9, &[(0, 3)], None, "false_alarms=1"),
-        ("split_brain", 15, &[(8, 20), (0, 9)], None, ""),
-        ("split_brain", 16, &[(8, 20), (0, 9)], None, "silent_outages=1"),
-        ("split_brain", 16, &[(10, 20), (0, 9)], None, ""),
+        ("split_brain", 15, &[(8, 24), (0, 18)], None, ""),
+        ("split_brain", 16, &[(8, 24), (0, 18)], None, "silent_outages=1"),
+        ("split_brain", 16, &[(10, 26), (0, 18)], None, ""),
+        ("split_brain", 16, &[(0, 29)], None, ""),
+        ("split_brain", 16, &[(0, 30)], None, "silent_outages=1"),
     ] {
         let listed = Listed { at: at(second), code: code.to_owned(), is_critical: true, seen_by: vec![1] };
         let failures = failures.iter().map(|(from, to)| at(*from)..at(*to)).collect();

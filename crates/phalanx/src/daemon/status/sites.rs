@@ -103,7 +103,7 @@ impl SiteList {
         members.sort_unstable_by_key(|member| member.id);
         let own_site = status.view.get(self.member.local).map_or("", |own| &own.metadata.site);
         let mut unmet = BTreeSet::new();
-        if status.configured.has_local_sites() && lock(&self.sites).values().all(|site| site == own_site) {
+        if lock(&self.sites).values().all(|site| site == own_site) {
             unmet.extend(
                 status.all_sites.services.iter().flat_map(|service| &service.sites).map(String::as_str),
             );

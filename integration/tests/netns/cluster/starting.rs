@@ -49,6 +49,12 @@ impl Pair {
         let length = if forwarder().is_in_kernel() { UNCORRECTED + VERIFICATION } else { UNCORRECTED };
         self.lab.carry_out(Action::RestartWith(mistake, 2, length)).expect("a restart");
         self.await_health(length, 503, cause);
+        if cause.contains("is running on the LAN") {
+            poll_until(&mut self.lab, length, "the problem is a warning, since the peer serves", |lab| {
+                let problems = phalanx_integration::http::problems(&lab.world().members[1].netns);
+                problems.iter().any(|one| one["code"] == "member_cannot_join" && one["severity"] == "warning")
+            });
+        }
         self.await_health(SOON, 200, "");
         assert_eq!(self.lab.problems(), [""; 0]);
     }

@@ -18,8 +18,9 @@ const FEW: u32 = 1_000;
 const OPEN_RATE: u32 = 40_000;
 /// The share of the connections that must be established. A handshake is not repeated if it loses a packet.
 const ESTABLISHED: f64 = 0.98;
-/// The time for the work that follows the last connection, which includes up to two counts of the sources.
-const SETTLE: Duration = Duration::from_secs(20);
+/// The time for the work that follows the last connection, and is done only once: the counts of the sources, and after
+/// 65 s the probes of the connections that opened soon after the member's start.
+const SETTLE: Duration = Duration::from_secs(90);
 /// The connections that open before each request, so that the flow table is never the same twice.
 const CHANGES: u32 = 100;
 /// The pause before each request. A member reuses its counts for less.

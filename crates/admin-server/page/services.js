@@ -74,7 +74,7 @@ export function serviceList({ services, problems }, filter) {
     element("tbody", {}, ...shown.map(({ service, backends, problem, tone }) => element(
       "tr",
       { key: service.name, class: model.hasProblem(tone) && tone },
-      element("th", { scope: "row" }, linkTo(service.name), element("span", { class: "address" }, model.endpoint(service))),
+      element("th", { scope: "row" }, linkTo(service.name), " ", element("span", { class: "address" }, model.endpoint(service))),
       element("td", { class: "state-cell" }, badge(backends), problem ? badge(problem) : null),
       element("td", { class: "servers" }, backendStates(model.backendRows(service, problemsOf(service)), isCompact)),
       cell("Active", service.usage?.active),

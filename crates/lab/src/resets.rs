@@ -30,7 +30,7 @@ const IPV4_HEADER: usize = 20;
 const IPV6_HEADER: usize = 40;
 /// The offset of the flags in a TCP header.
 const TCP_FLAGS: usize = 13;
-const RST: u32 = 0x04;
+const RST: u32 = phalanx_flow::packet::tcp_flags::RST as u32;
 
 /// The host that has sent a reset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -109,8 +109,6 @@ pub struct Live {
 pub struct PreviousUse {
     /// The backend that served it.
     pub backend: u32,
-    /// The time at which the client began to connect.
-    pub since: Instant,
     /// The time at which it ended.
     pub until: Instant,
 }
@@ -413,10 +411,10 @@ impl State {
     }
 
     fn end(&mut self, id: u64) {
-        let Some(Live { kind, source, backend: Some(backend), since, .. }) = self.live.remove(&id) else {
+        let Some(Live { kind, source, backend: Some(backend), .. }) = self.live.remove(&id) else {
             return;
         };
-        self.previous_uses.insert(source, PreviousUse { backend, since, until: Instant::now() });
+        self.previous_uses.insert(source, PreviousUse { backend, until: Instant::now() });
         self.long_live -= u64::from(kind.is_long_lived());
     }
 }

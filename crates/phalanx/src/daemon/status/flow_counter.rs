@@ -64,8 +64,8 @@ struct Indexed {
 }
 
 impl Count {
-    /// Whether this count can answer a request. One of an earlier view would leave some connections to a member that is no
-    /// longer asked.
+    /// Whether this count can answer a request. A count from an earlier membership view would omit the connections that a
+    /// failed member owned.
     fn serves(&self, now: Instant, wanted: Counting, settled_view: Option<u64>) -> bool {
         now < self.reused_until
             && self.settled_view == settled_view

@@ -158,7 +158,7 @@ metrics! {
     RESET_PROBES = Counter "phalanx_reset_probes" ["result"] "Probes to silent clients whose connections are to be reset";
     /// Those clients have gone, or a firewall drops the probes. Their servers are not notified.
     RESETS_UNANSWERED = Counter "phalanx_resets_unanswered" [] "Connections that were to be reset, and whose client answered no probe";
-    /// With [source NAT](../set-up/source-nat.md#retries): the backend refused it, or had another socket at its source.
+    /// With [source NAT](../set-up/source-nat.md#retries): the backend refused it, ignored it, or had another socket at its source.
     SYN_RETRIES = Counter "phalanx_syn_retries" ["cause"] "SYNs that were tried again, by cause (refused, silent, occupied)";
     SERVER_PROBES = Counter "phalanx_server_probes" [] "Probes that ask a backend with source NAT whether it still has a connection";
     SERVER_PROBES_ENDED = Counter "phalanx_server_probes_ended" [] "Connections that were ended because their backend answered a probe as if it had no socket";
@@ -214,8 +214,8 @@ pub static VERDICTS: &[(&str, &str)] = &[
     ("icmp_steered", "An ICMP error about a connection, sent to that connection's backend."),
     (
         "reset",
-        "Answered with a RST to each end, because the backend is unhealthy and the service has `on_failure = \"reset\"`, \
-         or because a drain's deadline has passed.",
+        "Answered with a RST to each end, because of `on_failure` or `on_move`, a drain's deadline, a rebalance, or \
+         `phalanx leave --reset`.",
     ),
     (
         "nat_reply",

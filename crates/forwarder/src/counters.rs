@@ -13,6 +13,7 @@ pub enum Drop {
     NoService = 0,
     /// The service has no backends, or all are drained or have weight 0. Or source NAT has no free source.
     /// Or the connection has no record, and a suspected member may have chosen its backend.
+    /// Or a database's new connections wait for one writer.
     NoBackend,
     /// The packet is for a VIP, but is neither TCP nor UDP.
     Protocol,

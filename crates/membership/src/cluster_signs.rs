@@ -66,7 +66,8 @@ impl Sign {
         }
     }
 
-    /// Whether the sign comes from an active member, which serves the clients. A forwarder also answers without its daemon.
+    /// Returns true if the sign proves that another member is active, and thus serves the clients. An answer for a VIP
+    /// does not prove it, because a forwarder keeps answering after its daemon has died.
     pub const fn shows_active_member(&self) -> bool {
         matches!(self, Self::Greeting(_) | Self::Hello { is_starting: false, .. })
     }

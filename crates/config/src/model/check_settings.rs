@@ -163,8 +163,8 @@ settings! {
         /// Default: `3`.
         pub fall: Option<u32> => u32 { default: defaults::FALL, read: integer(1..=100) },
         /// What happens to an unhealthy backend's TCP connections. `keep` forwards them in case it recovers. `reset`
-        /// sends the client and the server a RST, if the other members agree and another backend is healthy. UDP
-        /// flows always move to another backend.
+        /// sends the client and the server a RST, if the other members agree. Unless `all_down` is `refuse`, another
+        /// backend must be healthy. UDP flows always move to another backend.
         ///
         /// Default: `"keep"`.
         pub on_failure: Option<OnFailure> => OnFailure { default: OnFailure::Keep, read: keyword },

@@ -364,8 +364,8 @@ pub struct ForwarderConfig {
     ///
     /// Default: `1`.
     pub threads: u16,
-    /// The flow table's capacity; with tc and XDP, per address family. Closed flows are evicted when it is nearly full. When
-    /// it is full, new connections go to their hashed backend without a record.
+    /// The flow table's capacity; with tc and XDP, per address family. When it is nearly full, the member evicts closed
+    /// connections, finished UDP exchanges and dormant connections. When it is full, new connections get no backup.
     ///
     /// Default: `1000000`.
     pub max_flows: u32,

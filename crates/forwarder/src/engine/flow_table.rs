@@ -320,7 +320,7 @@ impl ByShard {
     }
 }
 
-/// The low bits of the hash select the owner and the backend, so the shard uses higher ones.
+/// The lowest and the highest 16 bits of the hash select the owner and the backend, so the shard uses others.
 #[inline]
 fn shard_of(hash: u64) -> usize {
     (hash >> 24) as usize % SHARDS

@@ -207,7 +207,7 @@ impl Membership {
             && !self.is_resuming()
             && !self.peers().any(|member| successors.contains(&member.id));
         let sign = self.joining.signs.current(now).find(|sign| self.counts(now, sign));
-        // An active member that this one cannot reach says more than a successor that it misses.
+        // If this member hears an active member but cannot join it, it reports that cause instead of a missing successor.
         let blames_successor = misses_successors && !sign.is_some_and(Sign::shows_active_member);
         if waited < wait {
             Step::Wait(JoinWait::Seeds)

@@ -46,15 +46,19 @@ impl Pair {
 
     /// Restarts member 2 with a mistake. It must name the cause, and join once the mistake is corrected.
     fn assert_stays_out(&mut self, mistake: Mistake, cause: &str) {
+        self.restart_with(mistake, cause);
+        self.assert_joins();
+    }
+
+    /// Restarts member 2 with a mistake, and waits until it names the cause. Returns how long the mistake lasts.
+    fn restart_with(&mut self, mistake: Mistake, cause: &str) -> Duration {
         let length = if forwarder().is_in_kernel() { UNCORRECTED + VERIFICATION } else { UNCORRECTED };
         self.lab.carry_out(Action::RestartWith(mistake, 2, length)).expect("a restart");
         self.await_health(length, 503, cause);
-        if cause.contains("is running on the LAN") {
-            poll_until(&mut self.lab, length, "the problem is a warning, since the peer serves", |lab| {
-                let problems = phalanx_integration::http::problems(&lab.world().members[1].netns);
-                problems.iter().any(|one| one["code"] == "member_cannot_join" && one["severity"] == "warning")
-            });
-        }
+        length
+    }
+
+    fn assert_joins(&mut self) {
         self.await_health(SOON, 200, "");
         assert_eq!(self.lab.problems(), [""; 0]);
     }
@@ -109,7 +113,12 @@ fn member_that_has_the_vip_as_a_backend_stays_out() {
 fn hellos_of_a_seed_keep_a_member_out() {
     let mut pair = Pair::start(Topology::Arp, false);
     configuration(pair.directory.path(), 2, "seeds = [\"", "advertise = false\nseeds = [\"1@");
-    pair.assert_stays_out(Mistake::Firewall, "member 1 is running on the LAN");
+    let length = pair.restart_with(Mistake::Firewall, "member 1 is running on the LAN");
+    poll_until(&mut pair.lab, length, "the problem is a warning, since the peer serves", |lab| {
+        let problems = phalanx_integration::http::problems(&lab.world().members[1].netns);
+        problems.iter().any(|one| one["code"] == "member_cannot_join" && one["severity"] == "warning")
+    });
+    pair.assert_joins();
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use phalanx_flow::Method;
 
-use crate::{Config, ForwarderKind, ServiceSpec};
+use crate::{Config, ForwarderKind, Protocol, ServiceSpec};
 
 /// `RT_TABLE_MAIN`.
 const MAIN_TABLE: u32 = 254;
@@ -48,10 +48,10 @@ impl SharedHosts<'_> {
         services: impl IntoIterator<Item = &'s ServiceSpec, IntoIter: Clone>,
     ) -> Option<(&'static str, String)> {
         let services = services.into_iter();
-        let on_loopback: HashMap<IpAddr, &str> = services
+        let on_loopback: HashMap<IpAddr, &ServiceSpec> = services
             .clone()
             .filter(|service| self.needs_vip_on_members(service))
-            .map(|service| (service.address, service.name.as_str()))
+            .map(|service| (service.address, service))
             .collect();
         for service in services.filter(|service| service.method == Method::Snat) {
             let ServiceSpec { name, address: vip, .. } = service;
@@ -64,18 +64,34 @@ impl SharedHosts<'_> {
                 );
                 return Some(("member.route_table", message));
             }
-            if let Some(other) = on_loopback.get(vip)
+            if let Some(ServiceSpec { name: other, protocol, .. }) = on_loopback.get(vip)
                 && let Some(backend) = self.shared_backend(service)
             {
+                let or_source_nat = match protocol {
+                    Protocol::Tcp => format!(
+                        ", or give {other} method \"snat\" with the members' addresses as its backends"
+                    ),
+                    Protocol::Udp => String::new(),
+                };
                 let message = format!(
                     "backend {backend} of service {name} is on a member's host, but service {other} puts VIP {vip} on that \
-                     host's lo, where the kernel would refuse clients of {name}: give {other} method \"snat\" with the \
-                     members' addresses as its backends, or another VIP"
+                     host's lo, where the kernel would refuse clients of {name}: remove one of the two services, or move it to \
+                     another VIP{or_source_nat}"
                 );
                 return Some(("service.address", message));
             }
         }
         None
+    }
+
+    /// Like [`Self::conflict`], but ignores a conflict that the services had `before` a change, which must not block it.
+    pub fn new_conflict<'s>(
+        &self,
+        before: impl IntoIterator<Item = &'s ServiceSpec, IntoIter: Clone>,
+        after: impl IntoIterator<Item = &'s ServiceSpec, IntoIter: Clone>,
+    ) -> Option<String> {
+        let conflict = self.conflict(after).filter(|new| Some(new) != self.conflict(before).as_ref());
+        conflict.map(|(_, message)| message)
     }
 
     /// Returns one sentence without a full stop, if the forwarder serves this host's backend of `service` badly.
@@ -143,7 +159,7 @@ mod tests {
             ("route_table = 254", 12, String::new(), None),
             ("", 11, web(100, members), Some("give web method \"snat\"")),
             ("", 12, web(100, members), Some("give web method \"snat\"")),
-            ("", 11, web(100, &listed("ipip", 12)), Some("or another VIP")),
+            ("", 11, web(100, &listed("ipip", 12)), Some("move it to another VIP, or give")),
             ("", 21, web(100, members), None),
             ("", 11, web(101, members), None),
             ("", 11, web(100, &listed("ipip", 21)), None),
@@ -156,6 +172,15 @@ mod tests {
                 (result, _) => panic!("{text}{:?}", result.err()),
             }
         }
+    }
+
+    #[test]
+    fn source_nat_is_not_suggested_for_udp() {
+        let errors = parse(&file("", 11, &web(100, "protocol = 'udp'\nbackends = 'members'"))).unwrap_err();
+        assert!(
+            errors[0].message.contains("another VIP") && !errors[0].message.contains("snat"),
+            "{errors:?}"
+        );
     }
 
     #[test]

@@ -97,11 +97,9 @@ impl<D: Daemon> Replica<D> {
         let before = &self.state.applied.services;
         let members = view.members.iter().map(|member| member.address.ip());
         let hosts = file.shared_hosts().with_peers(members).with_own(block_in_place(System::own_addresses));
-        let conflict_of = |applied: &[ServiceSpec]| hosts.conflict(file.services.iter().chain(applied));
-        // A conflict that a reload has caused must not block other edits.
-        let unshareable =
-            conflict_of(&applied.services).filter(|new| Some(new) != conflict_of(before).as_ref());
-        obstacles.extend(unshareable.map(|(_, message)| message));
+        let in_file = file.services.iter();
+        obstacles
+            .extend(hosts.new_conflict(in_file.clone().chain(&**before), in_file.chain(&*applied.services)));
         let forbidden = allowed_vips::violations(&self.daemon.file().admin, before, &applied.services);
         obstacles.extend(first(forbidden.into_iter()));
         let is_changed =

@@ -1,7 +1,7 @@
 //! The sources of a member's configuration (the file, the catalog, Kubernetes and the peers' servers), and the
 //! validation of a change to one of them.
 
-use crate::daemon::policy::sites::local_sites;
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use anyhow::Context as _;
@@ -9,6 +9,8 @@ use phalanx_config::{Config, ServiceSpec, unsupported_setting};
 use phalanx_membership::{KeyRing, View};
 use phalanx_services::{KubernetesServices, PeerServers};
 use phalanx_status::named;
+
+use crate::daemon::policy::sites::local_sites;
 
 /// The contents of all sources.
 #[derive(Clone)]
@@ -56,6 +58,13 @@ impl Sources {
                     anyhow::bail!(refusal);
                 }
                 sources.file = Arc::new(self.file.reloaded(*new));
+                let hosts = sources
+                    .file
+                    .shared_hosts()
+                    .with_peers(view.members.iter().map(|member| member.address.ip()));
+                if let Some(conflict) = hosts.new_conflict(self.services(), sources.services()) {
+                    anyhow::bail!(conflict);
+                }
                 if sources.file.has_local_sites()
                     && !self.file.has_local_sites()
                     && let Some(obstacle) = local_sites::obstacle(&sources.file, &self.applied, view)
@@ -68,6 +77,13 @@ impl Sources {
             NewSource::Kubernetes(new) => sources.kubernetes = new,
         }
         Ok(sources)
+    }
+
+    /// Returns the file's services, and the applied ones that the file does not replace.
+    fn services(&self) -> Vec<&ServiceSpec> {
+        let in_file: HashSet<_> = self.file.services.iter().map(ServiceSpec::key).collect();
+        let applied = self.applied.iter().filter(|service| !in_file.contains(&service.key()));
+        self.file.services.iter().chain(applied).collect()
     }
 }
 

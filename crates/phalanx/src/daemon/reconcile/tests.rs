@@ -11,7 +11,7 @@ use phalanx_flow::member::Liveness;
 use phalanx_forwarder::ServiceKey;
 use phalanx_membership::{CatalogSummary, Digest, MemberState, MemberView};
 use phalanx_services::KubernetesServices;
-use phalanx_testkit::config::checked;
+use phalanx_testkit::config::{SMALL, checked, good};
 use tokio::sync::oneshot;
 
 use super::*;
@@ -163,6 +163,28 @@ fn refused_reload_changes_nothing() {
         assert!(error.contains(reason), "{error}");
         assert_eq!(member.outcomes, [ReloadOutcome::Refused(error)]);
         assert_eq!(member.state.file().services, checked().services);
+    }
+}
+
+#[test]
+fn reload_is_refused_if_its_floating_ip_would_break_an_applied_service() {
+    let now = Instant::now();
+    let on_vip =
+        |lines| good(&format!("{SMALL}[[service]]\naddress = '10.0.1.100'\n{lines}")).services.pop().unwrap();
+    let database = on_vip(
+        "name = 'db'\nport = 5000\nmethod = 'snat'\nsource = '10.0.1.224/29'\nbackend = [{ address = '10.0.1.12' }]",
+    );
+    let floating = on_vip("name = 'proxy'\nport = 81\nbackends = 'members'");
+    let elsewhere = ServiceSpec { address: [10, 0, 1, 101].into(), ..floating.clone() };
+    let replacement = floating.clone().with_port(database.port);
+    for (service, is_refused) in [(floating, true), (elsewhere, false), (replacement, false)] {
+        let mut member = settled(now, checked());
+        let _applied = reload(&mut member, NewSource::Applied(Arc::new(vec![database.clone()])));
+        member.settle(now, NONE_FAILING);
+        let mut reply = reload_file(&mut member, file_with(vec![service.clone()]));
+        member.settle(now, NONE_FAILING);
+        let result = reply.try_recv().unwrap();
+        assert_eq!(result.is_err(), is_refused, "{service:?}: {result:?}");
     }
 }
 

@@ -88,8 +88,7 @@ impl Verdicts {
         for (backend, candidate) in &mut candidates {
             let service = &self.services.served[candidate.service];
             let is_agreed = if service.on_members.is_some() {
-                // The loss of a peer is the very failure after which these clients must reconnect, so none is awaited.
-                self.votes.tally(now, backend, live_peers(&self.peers.view, self.local)).is_agreed()
+                self.votes.tally(now, backend, self.voters_on_server(service, backend.1)).is_agreed()
             } else {
                 let has_lost_peers = is_alone && self.peers.misses_reset_voter();
                 if has_lost_peers && self.suspects_own_link(service) {
@@ -111,6 +110,18 @@ impl Verdicts {
         }
         self.resets.candidates = candidates;
         has_changed
+    }
+
+    /// Returns the peers that vote on a member's server: those that respond, and that member until its failure is confirmed,
+    /// since it may only have paused. With `on_move = "reset"` it is not awaited, because another server may be active already.
+    fn voters_on_server(&self, service: &ServiceSpec, server: BackendKey) -> Vec<MemberId> {
+        let member =
+            service.backends.iter().find(|backend| backend.key() == server).and_then(|server| server.member);
+        let awaited =
+            member.filter(|member| !service.resets_on_move() && self.peers.view.get(*member).is_some());
+        let mut voters = live_peers(&self.peers.view, self.local);
+        voters.extend(awaited);
+        voters
     }
 
     /// Returns each service's failed backends. Flows are evicted from those whose drain deadline has passed, and from the

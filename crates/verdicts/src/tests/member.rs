@@ -155,7 +155,7 @@ impl Member {
         }
     }
 
-    fn select(&mut self) {
+    pub(super) fn select(&mut self) {
         let mut service = self.service.clone();
         for (backend, drain) in service.backends.iter_mut().zip(self.drains().chars()) {
             backend.drain |= drain != '.';

@@ -1,9 +1,9 @@
-use phalanx_config::{OnFailure, OnMove};
+use phalanx_config::{Active, OnFailure, OnMembers, OnMove};
 use phalanx_fitness::{Isolation, Verdict};
 
 use super::member::{Member, PEER};
 use super::*;
-use crate::{Output, Vote};
+use crate::{Output, Report, Vote};
 
 fn resetting() -> Member {
     Member::start("rr", |service| {
@@ -45,6 +45,38 @@ fn vote_is_withdrawn_at_the_first_passed_check() {
     assert_eq!(member.run(".."), "1", "the backend is not in use yet");
     assert!(member.outputs.contains(&Output::WithdrawVotes(vec![PEER], asked.into())));
     assert_eq!(vote(&mut member), Vote::NotUnhealthy);
+}
+
+#[test]
+fn server_of_a_suspected_member_keeps_its_connections_until_the_failure_is_confirmed() {
+    for (on_move, members, seconds, resets) in [
+        (OnMove::Keep, ".?", "__", false),
+        (OnMove::Keep, ".x", "__", true),
+        (OnMove::Keep, ".?", "__ __ __ __", true),
+        (OnMove::Reset, ".?", "__", true),
+    ] {
+        let mut member = Member::start("rr", |service| {
+            service.on_move = on_move;
+            service.on_members = Some(OnMembers { active: Active::One, ..OnMembers::default() });
+            service.backends[0].member = Some(LOCAL);
+            service.backends[1].member = Some(PEER);
+            let check = service.health.as_mut().unwrap();
+            (check.on_failure, check.on_recovery) = (OnFailure::Reset, OnRecovery::Auto);
+        });
+        member.peer_vote = None;
+        member.set_members(members);
+        let report = Report {
+            service: member.service.key(),
+            address: backend(1).address,
+            health: Health::Unhealthy,
+            is_wavering: false,
+            reason: String::new(),
+        };
+        member.with(|verdicts, _| verdicts.handle_reports(SystemTime::UNIX_EPOCH, vec![report]));
+        member.select();
+        member.run(seconds);
+        assert_eq!(member.resets(), resets, "{on_move:?} {members} {seconds}");
+    }
 }
 
 fn with_spare(on_move: OnMove) -> Member {

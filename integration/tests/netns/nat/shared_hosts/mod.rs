@@ -381,6 +381,60 @@ fn other_methods_share_the_machines_but_not_the_vip() {
     assert!(refusal.contains("give web method \"snat\""), "{refusal}");
 }
 
+#[test]
+fn short_pause_of_a_daemon_resets_no_connection_to_its_server() {
+    let mut site = Machines::new(2);
+    let _web = [1, 2].map(|id| start_server(site.host(id), ([0, 0, 0, 0], 80).into()));
+    site.start(&on_members("l2", 101, "health = { kind = \"tcp\", on_failure = \"reset\" }"));
+    site.daemons.ids().for_each(|id| site.daemons.until_health(id, 0, ["healthy", "healthy"]));
+    let connect = |_| Connection::connect(&site.network.client, ([10, 0, 1, 101], 80).into()).0;
+    let connections: Vec<Connection> = (0..2 * EACH).map(connect).collect();
+
+    site.daemons.member_mut(2).pause().unwrap();
+    site.daemons.until_health(1, 0, ["healthy", "unhealthy"]);
+    // Long enough for the probes of a reset, and well below the confirmation time.
+    std::thread::sleep(Duration::from_millis(400));
+    site.daemons.member_mut(2).resume().unwrap();
+    site.daemons.until_health(1, 0, ["healthy", "healthy"]);
+    assert_alive(&connections, 100, "after the pause");
+}
+
+/// The other floating IP keeps each host a backend, whose frames from members count as balanced already.
+#[test]
+fn members_reach_a_vip_whose_floating_ip_has_become_source_nat() {
+    let mut site = Machines::new(2);
+    let _servers = site.serve();
+    let _web = [1, 2].map(|id| start_server(site.host(id), ([0, 0, 0, 0], 80).into()));
+    site.start(&on_members("l2", 101, ""));
+    let file = site.daemons.directory.path().join("services.toml");
+    let apply = |services: &str| {
+        std::fs::write(&file, services).unwrap();
+        site.daemons.run_ok(1, &["apply", "--prune", "--force", file.to_str().unwrap()]);
+    };
+    let floating = on_members("l2", 100, "").replacen("\"l2\"", "\"web\"", 1);
+    apply(&floating);
+    let has_vip = |id| ip(site.host(id), "address show dev lo").contains("10.0.1.100/");
+    until("both hosts have the VIP", || has_vip(1) && has_vip(2));
+    Connection::connect(&site.network.client, ([10, 0, 1, 100], 80).into())
+        .0
+        .assert_echoes(100, "the floating IP");
+
+    apply(&services(&[11, 12], ""));
+    site.until_reflected(&[1, 2]);
+    until("neither host has the VIP", || !has_vip(1) && !has_vip(2));
+    for client in [&site.network.client, site.host(1), site.host(2)] {
+        assert_alive(&open_to(client, 11), 100, client.name());
+    }
+
+    // The floating IP cannot return in a member's file either.
+    let config = site.daemons.config_path(1);
+    std::fs::write(&config, std::fs::read_to_string(&config).unwrap() + &floating).unwrap();
+    let reload = site.daemons.command(1, &["reload"]).output().unwrap();
+    assert_eq!(reload.status.code(), Some(2), "{reload:?}");
+    let refusal = String::from_utf8_lossy(&reload.stderr);
+    assert!(refusal.contains("service web puts VIP 10.0.1.100 on that host's lo"), "{refusal}");
+}
+
 /// A lone member has no peer whose probes would arrive from the LAN.
 #[test]
 fn doctor_tests_the_own_server_through_its_firewall() {

@@ -12,8 +12,6 @@
 //! It exempts them and its own from destination NAT, which would lead them to a port that one of its containers publishes.
 //! The same holds for the frames of guests that only cross its bridge.
 
-mod open_sockets;
-
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, Weak};
@@ -33,6 +31,7 @@ use crate::local_delivery::DELIVERY_INTERFACES;
 use crate::local_delivery::interface_settings::InterfaceSettings;
 use crate::local_delivery::redirect::is_neighbour;
 use crate::node::TunnelEnd;
+use crate::open_sockets;
 
 /// The interval at which the setup is repaired, because network managers remove what they do not know.
 const REPAIR_EVERY: Duration = Duration::from_secs(2);

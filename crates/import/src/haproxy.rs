@@ -128,6 +128,7 @@ pub(crate) fn import(
     let mut imported = Imported::new(toml, converted.services.len(), converted.left_out, notes);
     imported.secret_files = secret_files(&mut converted, options, notes);
     imported.advice.extend(advice(&converted).into_iter().chain(replacements));
+    imported.warnings.extend(vips::warn_of_other_servers(&converted, options));
     imported.warnings.extend(vips::warn_of_remaining(&converted.services, &options.vips));
     Ok(imported)
 }

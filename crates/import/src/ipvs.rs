@@ -157,6 +157,14 @@ impl Ports {
     pub(crate) const fn single(self) -> Option<u16> {
         if let Self::One(port) = self { Some(port) } else { None }
     }
+
+    pub(crate) const fn contains(self, port: u16) -> bool {
+        match self {
+            Self::One(one) => one == port,
+            Self::Range(first, last) => first <= port && port <= last,
+            Self::All => true,
+        }
+    }
 }
 
 impl fmt::Display for Ports {

@@ -16,12 +16,12 @@
 //!   that also holds for behaviour that no line of the input mentions.
 //! - No password reaches the output, a note or a refusal.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use ipnet::IpNet;
-use phalanx_config::{Environment, ForwardingMethod, SecretBytes, counted};
+use phalanx_config::{Environment, ForwardingMethod, Protocol, SecretBytes, counted};
 
 mod convert;
 mod definition;
@@ -90,6 +90,8 @@ pub struct Options {
     pub http_as_tcp: bool,
     /// HAProxy only: the environment variables.
     pub variables: BTreeMap<String, String>,
+    /// HAProxy only: the sockets on which this host's servers listen.
+    pub listeners: BTreeSet<(SocketAddr, Protocol)>,
 }
 
 /// The load balancer that is being replaced.

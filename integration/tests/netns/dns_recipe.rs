@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 
 use phalanx_integration::{
     Daemons, KillOnDrop, SMALL_TABLE, SiteDirectory, forwarder, output, program, stdout_of, text, until,
@@ -34,7 +35,10 @@ fn start_resolver(netns: &Netns, name: &str, directory: &Path) -> KillOnDrop {
     let mut setup = Command::new(program());
     setup.args(arguments(block("backend-setup"))).arg("--state-dir").arg(directory.join(name));
     stdout_of(netns, &mut setup);
+    start_unbound(netns, name, directory)
+}
 
+fn start_unbound(netns: &Netns, name: &str, directory: &Path) -> KillOnDrop {
     let file = directory.join(format!("{name}.conf"));
     let own_settings =
         format!("identity: {name}\nusername: \"\"\nchroot: \"\"\npidfile: \"\"\nuse-syslog: no\n");
@@ -42,10 +46,10 @@ fn start_resolver(netns: &Netns, name: &str, directory: &Path) -> KillOnDrop {
     KillOnDrop(netns.spawn(Command::new("unbound").args(["-d", "-c"]).arg(file)).expect("unbound"))
 }
 
-/// Starts the members of the quick start.
-fn start_members(router: &Router) -> Daemons {
+/// Starts the members of the quick start, and also returns their hosts.
+fn start_members(router: &Router) -> (Daemons, [Arc<Netns>; 2]) {
     let hosts = [11, 12].map(|number| router.add_host(0, 1, number).netns);
-    let mut daemons = Daemons::new(hosts.into(), &program(), SiteDirectory::temporary());
+    let mut daemons = Daemons::new(hosts.to_vec(), &program(), SiteDirectory::temporary());
     let kind = forwarder().as_str();
     let pins = if forwarder().is_in_kernel() { "pin_dir = ''" } else { "" };
     for id in daemons.ids() {
@@ -60,7 +64,7 @@ fn start_members(router: &Router) -> Daemons {
         daemons.spawn(id);
     }
     daemons.until_settled();
-    daemons
+    (daemons, hosts)
 }
 
 /// Returns the names of the resolvers that answer. A query without an answer adds dig's error.
@@ -70,10 +74,18 @@ fn resolvers_in_use(client: &Netns, transport: &str) -> BTreeSet<String> {
     (0..QUERIES).map(ask).collect()
 }
 
+fn until_in_use(client: &Netns, expected: &[&str]) {
+    for transport in ["+notcp", "+tcp"] {
+        until(&format!("{expected:?} answer with {transport}"), || {
+            resolvers_in_use(client, transport).iter().map(String::as_str).eq(expected.iter().copied())
+        });
+    }
+}
+
 #[test]
 fn resolvers_answer_over_both_protocols_and_can_be_drained_or_fail() {
     let router = Router::new();
-    let daemons = start_members(&router);
+    let (daemons, _) = start_members(&router);
     let directory = daemons.directory.path();
     let client = router.add_host(0, 9, 2);
     let hosts = [21, 22].map(|number| router.add_host(0, 1, number));
@@ -84,22 +96,12 @@ fn resolvers_answer_over_both_protocols_and_can_be_drained_or_fail() {
             (0..2).for_each(|service| daemons.until_health(id, service, expected));
         }
     };
-    let until_in_use = |expected: &[&str]| {
-        for transport in ["+notcp", "+tcp"] {
-            until(&format!("{expected:?} answer with {transport}"), || {
-                resolvers_in_use(&client.netns, transport)
-                    .iter()
-                    .map(String::as_str)
-                    .eq(expected.iter().copied())
-            });
-        }
-    };
 
     let file = directory.join("dns.toml");
     std::fs::write(&file, block("[[service]]")).expect("write");
     daemons.run_clean(1, &["apply", &file.to_string_lossy()]);
     until_health(["healthy", "healthy"]);
-    until_in_use(&["first", "second"]);
+    until_in_use(&client.netns, &["first", "second"]);
     for command in block("dig +short").lines() {
         assert_eq!(stdout_of(&client.netns, Command::new("dig").args(arguments(command))), "127.0.0.1\n");
     }
@@ -107,10 +109,30 @@ fn resolvers_answer_over_both_protocols_and_can_be_drained_or_fail() {
 
     let drain = block("phalanx drain");
     daemons.run_ok(1, &arguments(drain));
-    until_in_use(&["second"]);
+    until_in_use(&client.netns, &["second"]);
     daemons.run_ok(1, &arguments(&drain.replace("drain", "undrain")));
 
     drop(second);
     until_health(["healthy", "unhealthy"]);
-    until_in_use(&["first"]);
+    until_in_use(&client.netns, &["first"]);
+}
+
+#[test]
+fn resolvers_on_the_members_answer_until_they_fail() {
+    let router = Router::new();
+    let (daemons, hosts) = start_members(&router);
+    let directory = daemons.directory.path();
+    let client = router.add_host(0, 9, 2);
+    let _first = start_unbound(&hosts[0], "first", directory);
+    let second = start_unbound(&hosts[1], "second", directory);
+
+    let on_members = |line| if str::starts_with(line, "backend =") { block("\"members\"") } else { line };
+    let file = directory.join("dns.toml");
+    std::fs::write(&file, block("[[service]]").split_inclusive('\n').map(on_members).collect::<String>())
+        .expect("write");
+    daemons.run_clean(1, &["apply", &file.to_string_lossy()]);
+    until_in_use(&client.netns, &["first", "second"]);
+
+    drop(second);
+    until_in_use(&client.netns, &["first"]);
 }

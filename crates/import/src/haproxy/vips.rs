@@ -1,16 +1,19 @@
 //! The addresses that HAProxy's files lack: the VIPs, from `--vip` and from keepalived, and the source prefix.
 
 use std::collections::{BTreeSet, HashSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
-use phalanx_config::Environment;
+use phalanx_config::{Environment, Protocol};
 
 use super::convert::{Converted, Service};
 use crate::files::{self, Files};
-use crate::ipvs::Director;
+use crate::ipvs::{Director, Ports};
 use crate::notes::{Location, Notes, Refusal};
 use crate::{Options, keepalived};
+
+/// The manual's steps for the servers beside HAProxy.
+const OTHER_SERVERS: &str = "docs/set-up/from-haproxy.md#other-servers-on-the-vips";
 
 /// Reads the floating addresses, interfaces and peers in the file of `--keepalived`.
 pub(super) fn director(
@@ -93,6 +96,29 @@ pub(super) fn warn_of_remaining(services: &[Service], vips: &[IpAddr]) -> Option
     ))
 }
 
+/// Returns a warning if a server other than HAProxy listens on a VIP of the services, because it would get no more packets.
+pub(super) fn warn_of_other_servers(converted: &Converted, options: &Options) -> Option<String> {
+    let served: HashSet<SocketAddr> =
+        converted.services.iter().map(|service| (service.definition.address, service.port).into()).collect();
+    let vips: HashSet<IpAddr> = served.iter().map(SocketAddr::ip).collect();
+    let is_haproxys = |socket: &SocketAddr| {
+        let is_left_out =
+            |&(address, ports): &(IpAddr, Ports)| address == socket.ip() && ports.contains(socket.port());
+        served.contains(socket) || converted.remaining.iter().any(is_left_out)
+    };
+    let others = options.listeners.iter().filter(|(socket, protocol)| {
+        vips.contains(&socket.ip()) && !(*protocol == Protocol::Tcp && is_haproxys(socket))
+    });
+    let list: Vec<String> =
+        others.map(|(socket, protocol)| format!("{} {socket}", protocol.as_str())).collect();
+    (!list.is_empty()).then(|| {
+        format!(
+            "this host also listens on {}, and the members drop a VIP's packets that belong to no service: see {OTHER_SERVERS}",
+            list.join(", ")
+        )
+    })
+}
+
 /// Refuses the import if a service lacks its VIP, or if there is no source prefix.
 pub(super) fn require_addresses(services: &[Service], options: &Options) -> Result<(), Refusal> {
     let without_vip = services.iter().find(|service| service.definition.address.is_unspecified());
@@ -143,6 +169,20 @@ pub(super) fn note_advertising(
             floating.address,
             "members advertise only the VIPs of their services",
         );
+    }
+    let wildcards = || services.iter().filter(|service| service.is_wildcard);
+    let shared: BTreeSet<IpAddr> = wildcards().map(|service| service.definition.address).collect();
+    let has_several = |is_ipv4| shared.iter().filter(|address| address.is_ipv4() == is_ipv4).count() > 1;
+    if let Some(service) = wildcards().next()
+        && options.vips.is_empty()
+        && (has_several(true) || has_several(false))
+    {
+        let what = format!(
+            "this line takes {} of keepalived's addresses, whose other ports then get no packets; if one belongs to \
+             another server, name HAProxy's with --vip",
+            shared.len()
+        );
+        notes.review_traffic(&service.location, what);
     }
     let floating = director.floating.iter().map(|floating| floating.address);
     let known: HashSet<IpAddr> = floating.chain(options.vips.iter().copied()).collect();

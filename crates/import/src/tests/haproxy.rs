@@ -289,6 +289,41 @@ fn wildcard_stands_for_the_vips_that_no_other_section_binds() {
 }
 
 #[test]
+fn wildcard_for_several_of_keepaliveds_addresses_is_noted() {
+    let all = Options { vips: Vec::new(), keepalived: Some("k.conf".into()), ..usual() };
+    let note = "takes 2 of keepalived's addresses";
+    Accepted::on(run(&listen(""), &all), &FakeHost).notes(4, note);
+    let named = Options { vips: usual().vips, ..all.clone() };
+    Accepted::on(run(&listen(""), &named), &FakeHost).is_silent_on(note);
+    let bound = listen("").replace("bind :80", "bind 10.0.1.100:80,10.0.1.101:80");
+    Accepted::on(run(&bound, &all), &FakeHost).is_silent_on(note);
+}
+
+#[test]
+fn other_server_on_a_vip_is_a_warning() {
+    use phalanx_config::Protocol::{Tcp, Udp};
+    let text = listen("") + "listen left-out\nbind :8000-8009\nserver s 10.0.1.21\n";
+    for (socket, protocol, warns) in [
+        ("10.0.1.100:53", Udp, true),
+        ("10.0.1.100:53", Tcp, true),
+        ("10.0.1.100:80", Udp, true),
+        ("10.0.1.100:80", Tcp, false),
+        ("10.0.1.100:8005", Tcp, false),
+        ("10.0.1.53:53", Udp, false),
+        ("0.0.0.0:22", Tcp, false),
+    ] {
+        let options = Options { listeners: [(socket.parse().unwrap(), protocol)].into(), ..usual() };
+        let expected = format!("also listens on {} {socket}", protocol.as_str());
+        let warnings = warnings(&text, &options);
+        assert_eq!(
+            warnings.iter().any(|warning| warning.contains(&expected)),
+            warns,
+            "{socket}: {warnings:?}"
+        );
+    }
+}
+
+#[test]
 fn refusal_says_what_to_do() {
     for (text, options, advice) in [
         (listen(""), Options { vips: Vec::new(), ..usual() }, "h.cfg:4: error: this line has no VIP"),

@@ -90,7 +90,7 @@ codes! {
     /// [ejection](../operate/failed-backends.md#backends-that-pass-their-checks-and-fail-their-clients).
     BackendHandshakesFail = "backend_handshakes_fail" Critical clear_after 15
         "Some or all handshakes with one backend do not complete, while those with others do"
-        "Drain the backend, and compare it with one that works, starting from the likely causes that the problem names";
+        "Unless the server is only restarting, drain the backend and compare it with one that works, starting from the likely causes that the problem names";
     /// Members report it only if a `dns` check, or a `udp` check with an expected reply, passes on the backends' own port.
     /// They count replies by service, so they do not notice if only some backends' replies are missing.
     /// See [NAT](../set-up/nat.md#set-it-up).
@@ -166,7 +166,7 @@ codes! {
     /// See [address conflicts](../set-up/lan.md#address-conflicts).
     VipConflict = "vip_conflict" Critical
         "A host that is no member claims a VIP, a source address or a NAT gateway, so clients may bypass the cluster"
-        "Run `phalanx backend-setup` on that host if it is a DSR backend, and otherwise remove the address from it, or give the service another VIP or source prefix";
+        "Stop keepalived if it runs on that host, or run `phalanx backend-setup` there if it is a DSR backend. Otherwise remove the address from it, or give the service another VIP or source prefix";
     /// See [address conflicts](../set-up/lan.md#address-conflicts).
     VipOnInterface = "vip_on_interface" Warning
         "A VIP is configured on a member's interface, so that host answers ARP and NDP for it even if it cannot serve it"

@@ -131,8 +131,9 @@ impl Outages {
         self.rejoining.retain(|interface, since| !is_faulty(interface) && now - *since < REJOIN_DELAY);
         self.unavailable = unavailable;
         for interface in self.rejoining.keys() {
-            let detail =
-                format!("interface {interface} is available again; this member is rejoining the cluster");
+            let detail = format!(
+                "this member takes no traffic until it has rejoined the cluster, because interface {interface} was unavailable"
+            );
             let about = (Code::InterfaceUnavailable, Subject::interface(interface));
             let condition =
                 condition!(about, Severity::NotReady, "rejoining after interface outage", detail, %interface);

@@ -150,7 +150,7 @@ fn member_demotes_itself_only_if_it_alone_fails_all_checks() {
         assert_eq!(weights(&lab), [100, 100]);
         for (_, health) in [1, 2].iter().filter_map(|number| response(&lab, *number, "/healthz")) {
             assert!(
-                !health["reasons"].to_string().contains("cannot reach any backend of service"),
+                !health["reasons"].to_string().contains("finds no healthy backend of service"),
                 "{health}"
             );
         }

@@ -28,7 +28,7 @@ pub(super) fn backends_unreachable(
     let more = if unserved.len() > names.len() { " and others" } else { "" };
     let regular = if unserved.keys().any(|key| health.uses_spares(*key)) { "regular " } else { "" };
     let detail = format!(
-        "this member cannot reach any {regular}backend of service {}{more}, but member {better} can; check this member's routes and links to the backends",
+        "this member finds no healthy {regular}backend of service {}{more}, but member {better} does; check this member's routes and links to the backends",
         names.join(", "),
         better = named(better)
     );

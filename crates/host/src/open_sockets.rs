@@ -1,4 +1,4 @@
-//! Lists this host's sockets: the addresses with open TCP connections, and the ports on which servers listen.
+//! Lists this host's sockets: its open TCP connections, and the ports on which servers listen.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -8,29 +8,42 @@ use std::net::{IpAddr, SocketAddr};
 use phalanx_config::Protocol;
 
 /// States of a socket (include/net/tcp_states.h). A UDP socket that is not connected has `CLOSE`.
+const ESTABLISHED: u8 = 1;
 const TIME_WAIT: u8 = 6;
 const CLOSE: u8 = 7;
 const LISTEN: u8 = 10;
 
+struct Socket {
+    local: SocketAddr,
+    remote: SocketAddr,
+    state: u8,
+}
+
+/// Returns the local and the remote end of each established TCP connection.
+pub fn connections() -> impl Iterator<Item = (SocketAddr, SocketAddr)> {
+    let established = sockets(Protocol::Tcp).filter(|socket| socket.state == ESTABLISHED);
+    established.map(|socket| (socket.local, socket.remote))
+}
+
 /// Returns the addresses on which this host has open TCP connections.
 pub(crate) fn local_addresses() -> BTreeSet<IpAddr> {
-    let open = sockets(Protocol::Tcp).filter(|(_, state)| ![TIME_WAIT, CLOSE, LISTEN].contains(state));
-    open.map(|(address, _)| address.ip()).collect()
+    let open = sockets(Protocol::Tcp).filter(|socket| ![TIME_WAIT, CLOSE, LISTEN].contains(&socket.state));
+    open.map(|socket| socket.local.ip()).collect()
 }
 
 /// Returns the addresses and ports on which this host's servers listen.
 pub fn listeners() -> BTreeSet<(SocketAddr, Protocol)> {
     let of = |(protocol, listening)| {
         sockets(protocol)
-            .filter(move |(_, state)| *state == listening)
-            .map(move |(address, _)| (address, protocol))
+            .filter(move |socket| socket.state == listening)
+            .map(move |socket| (socket.local, protocol))
     };
     [(Protocol::Tcp, LISTEN), (Protocol::Udp, CLOSE)].into_iter().flat_map(of).collect()
 }
 
-/// Returns the local address and the state of each socket.
-fn sockets(protocol: Protocol) -> impl Iterator<Item = (SocketAddr, u8)> {
-    let open = move |family| File::open(format!("/proc/net/{}{family}", protocol.as_str())).ok();
+/// Returns the sockets of this thread's network namespace.
+fn sockets(protocol: Protocol) -> impl Iterator<Item = Socket> {
+    let open = move |family| File::open(format!("/proc/thread-self/net/{}{family}", protocol.as_str())).ok();
     let lines = ["", "6"]
         .into_iter()
         .filter_map(open)
@@ -38,16 +51,20 @@ fn sockets(protocol: Protocol) -> impl Iterator<Item = (SocketAddr, u8)> {
     lines.filter_map(|line| parse(&line))
 }
 
+fn parse(line: &str) -> Option<Socket> {
+    let mut fields = line.split_whitespace().skip(1);
+    let (local, remote) = (parse_end(fields.next()?)?, parse_end(fields.next()?)?);
+    Some(Socket { local, remote, state: u8::from_str_radix(fields.next()?, 16).ok()? })
+}
+
 /// The kernel prints an address as 32-bit words in host order.
-fn parse(line: &str) -> Option<(SocketAddr, u8)> {
-    let mut fields = line.split_whitespace();
-    let (address, port) = fields.nth(1)?.split_once(':')?;
-    let state = u8::from_str_radix(fields.nth(1)?, 16).ok()?;
+fn parse_end(text: &str) -> Option<SocketAddr> {
+    let (address, port) = text.split_once(':')?;
     let word = |at| u32::from_str_radix(address.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
     let bytes = (0..address.len()).step_by(8).map(word).collect::<Option<Vec<_>>>()?.concat();
     let ipv6 = <[u8; 16]>::try_from(&bytes[..]).map(|bytes| IpAddr::from(bytes).to_canonical());
     let address = ipv6.or_else(|_| <[u8; 4]>::try_from(&bytes[..]).map(IpAddr::from)).ok()?;
-    Some((SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?), state))
+    Some(SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?))
 }
 
 #[cfg(test)]

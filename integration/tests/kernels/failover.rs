@@ -19,6 +19,8 @@ const NEW_BACKEND: &str = "10.9.1.22";
 const CONNECTIONS: usize = 100;
 /// Members confirm a failure after 2 s. The survivor must advertise the VIP earlier, as soon as it suspects one.
 const FAILOVER_LIMIT: Duration = Duration::from_secs(2);
+/// For a second after a change, the survivor of a crash would guess the previous backend, and need no record.
+const CHANGE_SETTLES: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The kind of a member's interface.
@@ -98,6 +100,7 @@ fn broken_by_failover(forwarder: &str, link: Link, replication: bool) -> usize {
             backends.any(|backend| backend["address"] == NEW_BACKEND && backend["health"] == "healthy")
         })
     });
+    std::thread::sleep(CHANGE_SETTLES);
     within(60, "either member may fail", || {
         !replication || members.iter().all(|member| member.get("/healthz")["safe_to_lose"] == true)
     });

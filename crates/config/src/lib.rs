@@ -86,7 +86,7 @@ pub use model::settings::{
     MemberConfig, OwnerSite, PinDir, Profile, Replicate, ScoringKind, Seed,
 };
 pub use model::settings_digest::{ClusterDigests, FieldDigest, backends_digest};
-pub use model::shared_hosts::{SharedHosts, VipPlacement};
+pub use model::shared_hosts::SharedHosts;
 pub use model::site_rules::SiteRules;
 pub use model::tracker::TrackerConfig;
 pub use phalanx_forwarder::ForwarderKind;

@@ -3,10 +3,7 @@
 //! An edit that causes a conflict is refused, but a reload of the file or a concurrent write on another member can
 //! still cause one. The result depends only on the file and the services' content, so all members agree on it.
 
-use std::collections::HashMap;
-use std::net::IpAddr;
-
-use phalanx_config::{Claims, Config, ServiceSpec, SharedHosts, VipPlacement, check_limits};
+use phalanx_config::{Claims, Config, ServiceSpec, check_limits};
 
 use crate::applied::{definition, describe, identity};
 use crate::protocol::LeftOut;
@@ -18,19 +15,11 @@ use crate::protocol::LeftOut;
 /// edit of the winner would then reverse the result.
 pub(crate) fn resolve(file: &Config, applied: &[ServiceSpec]) -> (Vec<ServiceSpec>, Vec<String>, LeftOut) {
     let all: Vec<&ServiceSpec> = file.services.iter().chain(applied).collect();
-    let mut resolver = Resolver {
-        file,
-        hosts: file.shared_hosts(),
-        all: &all,
-        claims: Claims::default(),
-        placements: HashMap::new(),
-        conflicts: Vec::new(),
-    };
+    let mut resolver = Resolver { file, all: &all, claims: Claims::default(), conflicts: Vec::new() };
     let mut left_out = LeftOut::new();
     for (holder, service) in file.services.iter().enumerate() {
         // A valid file has no conflicts of its own.
         let _ = resolver.claims.claim_ports(service, holder);
-        let _ = resolver.claim_placement(holder);
         for backend in &service.backends {
             let _ = resolver.claims.claim_backend(service, backend, holder);
         }
@@ -120,23 +109,13 @@ pub(crate) fn resolve_kubernetes(
 
 struct Resolver<'a> {
     file: &'a Config,
-    hosts: SharedHosts<'a>,
-    /// The file's services followed by the applied ones. A holder in `claims` or `placements` is an index.
+    /// The file's services followed by the applied ones. A holder in `claims` is an index.
     all: &'a [&'a ServiceSpec],
     claims: Claims,
-    placements: HashMap<IpAddr, (VipPlacement, usize)>,
     conflicts: Vec<String>,
 }
 
 impl Resolver<'_> {
-    /// Fails with the earlier service that needs the opposite of the VIP.
-    fn claim_placement(&mut self, holder: usize) -> Result<(), usize> {
-        let service = self.all[holder];
-        let Some(needed) = self.hosts.vip_placement(service) else { return Ok(()) };
-        let (placement, earlier) = *self.placements.entry(service.address).or_insert((needed, holder));
-        if placement == needed { Ok(()) } else { Err(earlier) }
-    }
-
     /// Returns an applied service without its conflicting parts, or `None` if it cannot be in force at all.
     fn admit(&mut self, holder: usize) -> Option<ServiceSpec> {
         let (applied, own) = (self.all[holder], self.file.member.address);
@@ -163,14 +142,6 @@ impl Resolver<'_> {
         if applied.sources().any(|prefix| prefix.contains(&own)) {
             self.conflicts.push(format!(
                 "applied service {name} is not in force, because its source prefix contains this member's address: change one"
-            ));
-            return None;
-        }
-        if let Err(earlier) = self.claim_placement(holder) {
-            self.conflicts.push(format!(
-                "applied service {name} is not in force, because it shares VIP {} with service {}, and only one of them works \
-                 with that VIP on a member's lo: remove one, or move it to another VIP",
-                applied.address, self.all[earlier].name
             ));
             return None;
         }
@@ -277,31 +248,6 @@ mod tests {
         let lost =
             "backend 10.0.2.22:3 of applied service c is not in force, because NAT service b also has it";
         assert!(conflicts.len() == 5 && conflicts.iter().any(|one| one.starts_with(lost)), "{conflicts:?}");
-    }
-
-    #[test]
-    fn floating_ip_and_source_nat_to_a_member_are_never_both_in_force_on_one_vip() {
-        let on_vip = |vip: u8, lines: &str| {
-            good(&format!("{SMALL}[[service]]\naddress = '10.0.1.{vip}'\n{lines}")).services.pop().unwrap()
-        };
-        let floating = |vip| on_vip(vip, "name = 'proxy'\nport = 81\nbackends = 'members'");
-        let database = |backend: IpAddr| {
-            let lines = "name = 'db'\nport = 5000\nmethod = 'snat'\nsource = '10.0.1.224/29'";
-            on_vip(100, &format!("{lines}\nbackend = [{{ address = '{backend}' }}]"))
-        };
-        let (web, own, other_host) =
-            (good(SMALL).services.remove(0), good(SMALL).member.address, [10, 0, 2, 21].into());
-        for (in_file, applied, expected, conflict_count) in [
-            (floating(100), vec![database(own)], "", 1),
-            (database(own), vec![floating(100)], "", 1),
-            (web, vec![database(own), floating(100)], "proxy", 1),
-            (floating(101), vec![database(own)], "db", 0),
-            (floating(100), vec![database(other_host)], "db", 0),
-        ] {
-            let (services, conflicts) = outcome(in_file, applied);
-            let names: String = services.iter().filter_map(|line| line.split(' ').next()).collect();
-            assert_eq!((&*names, conflicts.len()), (expected, conflict_count), "{conflicts:?}");
-        }
     }
 
     #[test]

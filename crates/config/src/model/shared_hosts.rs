@@ -18,15 +18,6 @@ pub struct SharedHosts<'a> {
     peers: BTreeSet<IpAddr>,
 }
 
-/// What a service needs of its VIP on a member's host. The services of one VIP must not differ in it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum VipPlacement {
-    /// A member's own server receives packets with the VIP as their destination.
-    OnLoopback,
-    /// A member's own server is reached by source NAT, so the host must not have the VIP.
-    OffHost,
-}
-
 impl Config {
     /// Returns the rules for backends at the addresses of this member and its seeds.
     pub fn shared_hosts(&self) -> SharedHosts<'_> {
@@ -59,7 +50,7 @@ impl SharedHosts<'_> {
         let services = services.into_iter();
         let on_loopback: HashMap<IpAddr, &ServiceSpec> = services
             .clone()
-            .filter(|service| self.vip_placement(service) == Some(VipPlacement::OnLoopback))
+            .filter(|service| self.needs_vip_on_members(service))
             .map(|service| (service.address, service))
             .collect();
         for service in services.filter(|service| service.method == Method::Snat) {
@@ -116,16 +107,9 @@ impl SharedHosts<'_> {
         ))
     }
 
-    /// Returns `None` if the service needs nothing of the members' hosts.
-    pub fn vip_placement(&self, service: &ServiceSpec) -> Option<VipPlacement> {
-        if service.on_members.is_some() {
-            return Some(VipPlacement::OnLoopback);
-        }
-        self.shared_backend(service)?;
-        match service.method {
-            Method::Snat => Some(VipPlacement::OffHost),
-            method => (!method.translates()).then_some(VipPlacement::OnLoopback),
-        }
+    /// Returns true if a member's own server receives the service's packets with the VIP as their destination.
+    fn needs_vip_on_members(&self, service: &ServiceSpec) -> bool {
+        service.on_members.is_some() || !service.method.translates() && self.shared_backend(service).is_some()
     }
 
     /// Returns a backend on any member's host.

@@ -469,11 +469,12 @@ impl Control {
             self.expedite(now);
         }
         // These describe the outgoing view and its tables, so they are read before the view is replaced.
-        let was_switch_complete = !self.transferring && self.all_switched();
+        let had_all_switched = self.all_switched();
+        let was_switch_complete = !self.transferring && had_all_switched;
         let is_pending_view_gone = self.view.pending.is_some() && view.pending != self.view.pending;
         let planned_before = self.planner.rows.pending();
         let before = std::mem::replace(&mut self.view, Arc::clone(&view));
-        self.scans.load.picks.note_end_of(now, &before);
+        self.scans.load.picks.note_end_of(now, &before, digest_changed || !had_all_switched);
         self.with_context(now, |_, source_nat, context| source_nat.held.handle_view(context, &before));
         self.restart_idle_timers_if_unranked(&before);
         self.scans.removed.handle_view(now, &before, &view);

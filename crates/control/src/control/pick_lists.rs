@@ -23,7 +23,10 @@ use crate::planner::Planner;
 type Counts = BTreeMap<BackendId, u64>;
 
 /// The time after a suspicion in which a client retransmits a SYN that it first sent during the suspicion.
-const SYN_RETRANSMITTED_WITHIN: Duration = Duration::from_secs(5);
+const AFTER_SUSPICION: Duration = Duration::from_secs(5);
+
+/// The time after a change of the row table in which a client retransmits a SYN that the previous owner has handled.
+const AFTER_SWITCH: Duration = Duration::from_secs(2);
 
 /// The pause that each half-open record adds before they are read again, so that this takes 3 % of a CPU at most.
 const PAUSE_PER_HALF_OPEN: Duration = Duration::from_micros(12);
@@ -32,8 +35,8 @@ const PAUSE_PER_HALF_OPEN: Duration = Duration::from_micros(12);
 #[derive(Debug, Default)]
 pub(super) struct PickLists {
     services: HashMap<ServiceKey, ServicePicks>,
-    /// When this member last replaced a view that had a suspect.
-    last_suspicion: Option<Instant>,
+    /// Until then, a retransmitted SYN may have a record that only another member knows.
+    off_until: Option<Instant>,
     /// The usable backends that have failed their latest check.
     failing: HashSet<(ServiceKey, BackendId)>,
     /// When a pick was last found to be taken.
@@ -104,17 +107,16 @@ fn has_suspect(view: &View) -> bool {
 }
 
 impl PickLists {
-    /// Notes that `view` has been replaced. If it had a suspect, picks stay off for [`SYN_RETRANSMITTED_WITHIN`].
-    pub(super) fn note_end_of(&mut self, now: Instant, view: &View) {
-        if has_suspect(view) {
-            self.last_suspicion = Some(now);
-        }
+    /// Notes that `view` has been replaced. `is_switching` means that this member or a peer has used an earlier row table until now.
+    pub(super) fn note_end_of(&mut self, now: Instant, view: &View, is_switching: bool) {
+        let pause = has_suspect(view).then_some(AFTER_SUSPICION).or(is_switching.then_some(AFTER_SWITCH));
+        self.off_until = self.off_until.max(pause.map(|pause| now + pause));
     }
 
-    /// Whether a SYN may have a record that only one of its holders knows, because a member is or was just suspected.
-    /// The other holder may get the retransmitted SYN, and only the hash makes both choose the same backend.
+    /// Whether a SYN may have a record that only one member knows, because of a recent suspicion or change of the row table.
+    /// Another member may get the retransmitted SYN, and only the hash makes both choose the same backend.
     fn may_miss_records(&self, now: Instant, view: &View) -> bool {
-        has_suspect(view) || self.last_suspicion.is_some_and(|at| now < at + SYN_RETRANSMITTED_WITHIN)
+        has_suspect(view) || self.off_until.is_some_and(|until| now < until)
     }
 
     /// Whether a handshake that has taken a pick may be about to become overdue. No event reports that.

@@ -229,58 +229,61 @@ fn evictions_of_half_open_records_empty_the_lists() {
     assert_eq!(cluster.forwarder(1).picks_left(0), Some(0));
 }
 
-/// The first SYN-ACK may still reach the client, so a second backend would reset the connection.
-#[test]
-fn retransmitted_syn_keeps_the_backend_that_it_got_while_its_owner_was_suspected() {
+/// Member 1 handles SYNs of member 3's rows after `before`, and member 3 gets their retransmissions after `between`. The first
+/// SYN-ACK may still reach the client, so a second backend would reset the connection.
+fn assert_retransmitted_syns_keep_their_backends(
+    before: fn(&mut Cluster),
+    between: fn(&mut Cluster),
+    picks_resume_after: Duration,
+) {
     let mut cluster = Cluster::of_three(&[least(4)]);
     let flows: Vec<u16> = (0..200).filter(|n| cluster.holders(*n) == [3, 1]).collect();
     let backends = |cluster: &Cluster, id| -> Vec<_> {
         flows.iter().map(|n| cluster.forwarder(id).get(&key(*n)).map(|record| record.backend)).collect()
     };
-    cluster.suspect(3, true);
+    before(&mut cluster);
     cluster.step(TURN);
     assert!(flows.len() > 10 && flows.iter().all(|n| cluster.send(1, *n, "S")));
     let first = backends(&cluster, 1);
-    cluster.suspect(3, false);
+    between(&mut cluster);
     cluster.pass(Duration::from_secs(1));
     assert!(backends(&cluster, 3).iter().all(Option::is_none), "the owner has missed the SYNs");
     assert!(flows.iter().rev().all(|n| cluster.send(3, *n, "S")));
     assert_eq!(backends(&cluster, 3), first);
 
-    cluster.pass(Duration::from_secs(5));
+    cluster.pass(picks_resume_after);
     assert_eq!(cluster.forwarder(3).picks_left(0), Some(phalanx_forwarder::MAX_PICKS), "the picks resume");
+}
+
+#[test]
+fn retransmitted_syn_keeps_the_backend_that_it_got_while_its_owner_was_suspected() {
+    assert_retransmitted_syns_keep_their_backends(
+        |cluster| cluster.suspect(3, true),
+        |cluster| cluster.suspect(3, false),
+        Duration::from_secs(5),
+    );
 }
 
 /// Only the previous owner has the record of a half-open connection on its hashed backend.
 #[test]
 fn retransmitted_syn_keeps_its_backend_at_a_member_that_has_just_joined() {
-    let mut cluster = Cluster::of_three(&[least(4)]);
-    let flows: Vec<u16> = (0..200).filter(|n| cluster.holders(*n) == [3, 1]).collect();
-    let backends = |cluster: &Cluster, id| -> Vec<_> {
-        flows.iter().map(|n| cluster.forwarder(id).get(&key(*n)).map(|record| record.backend)).collect()
+    let begin_join = |cluster: &mut Cluster| {
+        cluster.see(&[1, 2], &[], 2, None);
+        cluster.pass(LINGER + 20 * TICK);
+        // Member 1 briefly suspects member 2, and therefore hashes new connections. Member 3 does not learn of that.
+        let (now, calm) = (cluster.now, View::clone(cluster.members[&1].0.view()));
+        let mut with_suspect = calm.clone();
+        with_suspect.members[1].suspected = true;
+        for view in [with_suspect, calm] {
+            cluster.control(1).handle_view(now, Arc::new(view));
+        }
+        cluster.see(&[1, 2], &[3], 2, Some(3));
     };
-    cluster.see(&[1, 2], &[], 2, None);
-    cluster.pass(LINGER + 20 * TICK);
-    // A suspicion makes member 1 hash. Member 3 does not learn of it.
-    let (now, calm) = (cluster.now, View::clone(cluster.members[&1].0.view()));
-    let mut doubtful = calm.clone();
-    doubtful.members[1].suspected = true;
-    for view in [doubtful, calm] {
-        cluster.control(1).handle_view(now, Arc::new(view));
-    }
-    cluster.see(&[1, 2], &[3], 2, Some(3));
-    cluster.step(TURN);
-    assert!(flows.len() > 10 && flows.iter().all(|n| cluster.send(1, *n, "S")));
-    let first = backends(&cluster, 1);
-    cluster.see(&[1, 2, 3], &[], 3, None);
-    cluster.set_next_hops();
-    cluster.pass(Duration::from_secs(1));
-    assert!(backends(&cluster, 3).iter().all(Option::is_none), "the new owner has missed the SYNs");
-    assert!(flows.iter().rev().all(|n| cluster.send(3, *n, "S")));
-    assert_eq!(backends(&cluster, 3), first);
-
-    cluster.pass(Duration::from_secs(2));
-    assert_eq!(cluster.forwarder(3).picks_left(0), Some(phalanx_forwarder::MAX_PICKS), "the picks resume");
+    let finish_join = |cluster: &mut Cluster| {
+        cluster.see(&[1, 2, 3], &[], 3, None);
+        cluster.set_next_hops();
+    };
+    assert_retransmitted_syns_keep_their_backends(begin_join, finish_join, Duration::from_secs(2));
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::net::TcpStream;
 use std::process::Stdio;
+use std::time::Duration;
 
 use aya::maps::{Array, HashMap, Map, MapData};
 use phalanx_forwarder::{ForwarderKind, MAX_PICKS};
@@ -34,10 +35,12 @@ fn counts(backends: &[u8]) -> [usize; 4] {
     [0, 1, 2, 3].map(|backend| backends.iter().filter(|reached| **reached == backend).count())
 }
 
-/// Waits for the members' next turn, in which they fill their lists of picks. The admin API does not show that.
+/// Waits until the members have filled their lists of picks. The admin API does not show that.
 fn until_picking(site: &Site) {
+    /// Members hash new connections for this long after the row table changes, as it does when the cluster forms.
+    const AFTER_SWITCH: Duration = Duration::from_secs(2);
     site.until_settled();
-    std::thread::sleep(SILENCE);
+    std::thread::sleep(AFTER_SWITCH + SILENCE);
 }
 
 fn load_is_even_and_survives_a_crash(variant: Variant) {

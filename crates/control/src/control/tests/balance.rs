@@ -286,6 +286,22 @@ fn retransmitted_syn_keeps_its_backend_at_a_member_that_has_just_joined() {
     assert_retransmitted_syns_keep_their_backends(begin_join, finish_join, Duration::from_secs(2));
 }
 
+/// Until it switches, the peer handles SYNs as their previous owner.
+#[test]
+fn picks_resume_two_seconds_after_the_last_member_has_switched() {
+    let mut cluster = Cluster::of_three(&[least(4)]);
+    let switched = View::clone(cluster.members[&1].0.view());
+    let mut lagging = switched.clone();
+    lagging.members[1].view_digest.0 += 1;
+    cluster.show(lagging);
+    cluster.pass(Duration::from_secs(10));
+    cluster.show(switched);
+    cluster.pass(Duration::from_millis(1500));
+    assert_eq!(cluster.forwarder(1).picks_left(0), Some(0));
+    cluster.pass(Duration::from_secs(1));
+    assert_eq!(cluster.forwarder(1).picks_left(0), Some(phalanx_forwarder::MAX_PICKS));
+}
+
 #[test]
 fn silent_connection_outlives_an_owner_that_never_replicated_it() {
     let mut cluster = Cluster::of_three(&[least(4)]);

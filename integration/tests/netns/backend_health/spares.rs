@@ -178,7 +178,7 @@ fn member_that_reaches_only_the_spare_yields() {
     site.reload(1, &own);
     std::fs::write(flag, "").expect("write");
     until("the member is demoted", || {
-        site.ask(1, "/v1/status")["health"].to_string().contains("any regular backend")
+        site.ask(1, "/v1/status")["health"].to_string().contains("no healthy regular backend")
     });
     until("the other member decides", || answers(&site.connect(PORT)) == [Some(REGULAR); FLOWS]);
 }

@@ -227,6 +227,8 @@ fn exported_metrics_match_the_manual() {
         "phalanx_takeover_",
         "phalanx_kubernetes_",
         "phalanx_admin_certificate_",
+        "phalanx_backend_max_sources",
+        "phalanx_backend_used_sources",
         "phalanx_bgp_",
         "phalanx_bfd_",
         "phalanx_service_vip_held",

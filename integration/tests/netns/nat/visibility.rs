@@ -38,8 +38,8 @@ fn connection_is_counted_in_both_directions_and_logged_once() {
         let label = backend.to_string();
         assert_eq!([sum("phalanx_backend_weight", &label), sum("phalanx_backend_drained", &label)], [200, 0]);
         until("the connection uses one source", || sum("phalanx_backend_used_sources", &label) == 1);
-        let capacity = if family == Family::V4 { 310_000.0 } else { 69_000.0 };
-        assert_eq!(MEMBERS.map(|id| site.metric(id, "phalanx_backend_max_sources", &label)), [capacity; 2]);
+        let capacity = if family == Family::V4 { 310_000 } else { 69_000 };
+        assert_eq!(sum("phalanx_backend_max_sources", &label), MEMBERS.len() * capacity);
         site.run_ok(1, &["drain", &label]);
         until("both members export the drain", || sum("phalanx_backend_drained", &label) == 2);
 

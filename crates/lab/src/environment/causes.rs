@@ -52,7 +52,10 @@ impl Cause {
     /// Returns true if the problem names the fault or a consequence of it. Any other problem would mislead an operator.
     pub(crate) fn explains(&self, problem: &ClusterProblem) -> bool {
         let consequences: &[Code] = match self.fault {
-            Fault::Block(Channel::HandOffs, ..) => &[Code::MemberIsolated, Code::ServiceHandshakesFail],
+            // The peers take the member's addresses at once, and it keeps them until it has demoted itself.
+            Fault::Block(Channel::HandOffs, ..) => {
+                &[Code::SplitBrain, Code::MemberIsolated, Code::ServiceHandshakesFail]
+            }
             // The member's own health checks fail now and then.
             Fault::LossyLink(_) => &[Code::BackendUnhealthy],
             // The member hears no other host, and clients fail until the router avoids it.

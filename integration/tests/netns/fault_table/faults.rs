@@ -164,6 +164,8 @@ impl Fault {
     pub(super) fn inject(self, site: &mut Site, id: u32) -> Option<TcxLink> {
         match self {
             Self::PowerLoss => {
+                // A daemon that still ran would report the loss of its link.
+                site.pause(id);
                 set_ports(site, id, "down");
                 site.daemons.kill(id);
                 site.daemons.detach(id);

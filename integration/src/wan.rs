@@ -224,11 +224,7 @@ impl Sites {
 
     /// Cuts a member's power.
     pub fn power_off(&mut self, id: u32) {
-        // A daemon that still ran would report the loss of its link.
-        self.daemons.member_mut(id).pause().expect("SIGSTOP");
-        self.network.set_port(id, "down");
-        self.daemons.kill(id);
-        self.daemons.detach(id);
+        self.daemons.cut_power(id, || self.network.set_port(id, "down"));
     }
 
     /// Restores a member's power.

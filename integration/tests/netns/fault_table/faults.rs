@@ -163,13 +163,7 @@ impl Fault {
     /// Returns what must live until the repair.
     pub(super) fn inject(self, site: &mut Site, id: u32) -> Option<TcxLink> {
         match self {
-            Self::PowerLoss => {
-                // A daemon that still ran would report the loss of its link.
-                site.pause(id);
-                set_ports(site, id, "down");
-                site.daemons.kill(id);
-                site.daemons.detach(id);
-            }
+            Self::PowerLoss => site.daemons.cut_power(id, || set_ports(&site.network.switch, id, "down")),
             Self::Kill => site.daemons.kill(id),
             Self::Restart => site.restart(&[id]),
             Self::RestartAll => site.restart(&Vec::from_iter(1..=site.recipe.members())),
@@ -200,7 +194,7 @@ impl Fault {
     pub(super) fn repair(self, site: &mut Site, id: u32, injected: Option<TcxLink>) {
         match self {
             Self::PowerLoss => {
-                set_ports(site, id, "up");
+                set_ports(&site.network.switch, id, "up");
                 site.daemons.spawn(id);
             }
             Self::Kill => site.daemons.spawn(id),
@@ -222,9 +216,10 @@ fn set_front_port(site: &Site, id: u32, setting: &str) {
     ip(&site.network.switch, &format!("link set port1-{} {setting}", 10 + id));
 }
 
-fn set_ports(site: &Site, id: u32, setting: &str) {
-    set_front_port(site, id, setting);
-    ip(&site.network.switch, &format!("link set port2-{} {setting}", 10 + id));
+fn set_ports(switch: &Netns, id: u32, setting: &str) {
+    for segment in [1, 2] {
+        ip(switch, &format!("link set port{segment}-{} {setting}", 10 + id));
+    }
 }
 
 fn block(host: &Netns, selector: &str) {

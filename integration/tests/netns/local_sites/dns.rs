@@ -110,8 +110,8 @@ impl Recipe {
 
     /// Cuts the power of a member at the second site.
     fn switch_off(&mut self, id: u32) {
-        ip(&self.sites.router.0, &format!("link set to2-0-{} down", id + 8));
-        self.sites.daemons.kill(id);
+        let unplug = format!("link set to2-0-{} down", id + 8);
+        self.sites.daemons.cut_power(id, || _ = ip(&self.sites.router.0, &unplug));
     }
 }
 

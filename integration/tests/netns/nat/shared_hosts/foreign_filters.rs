@@ -43,7 +43,7 @@ fn own_server_replies_past_an_egress_filter_that_accepts_packets() {
     assert_alive(&connections, 20_000, "the replies pass the hairpin");
 
     // The hairpin's device exists by now. Its creation has made the open IPv6 sockets forget their routes.
-    site.set_port(2, "up");
+    site.plug_in(2);
     site.daemons.spawn(2);
     site.daemons.until_settled();
     until("the routes are gone", || !ip(site.host(1), "-6 route show table local").contains("fd00:1::e"));

@@ -52,6 +52,10 @@ struct Machines {
     network: Network,
 }
 
+fn set_port(switch: &Netns, id: u32, state: &str) {
+    ip(switch, &format!("link set port1-{} {state}", 10 + id));
+}
+
 impl Machines {
     fn new(count: u32) -> Self {
         let network = Network::build(count);
@@ -89,14 +93,12 @@ impl Machines {
         self.daemons.until_settled();
     }
 
-    fn set_port(&self, id: u32, state: &str) {
-        ip(&self.network.switch, &format!("link set port1-{} {state}", 10 + id));
+    fn plug_in(&self, id: u32) {
+        set_port(&self.network.switch, id, "up");
     }
 
     fn cut_power(&mut self, id: u32) {
-        self.set_port(id, "down");
-        self.daemons.kill(id);
-        self.daemons.detach(id);
+        self.daemons.cut_power(id, || set_port(&self.network.switch, id, "down"));
     }
 
     /// Counts the addresses that a machine maps to its own MAC address.

@@ -237,7 +237,7 @@ fn recipe_survives_a_switchover_and_power_losses() {
     site.cut_power(holder);
     databases[holder as usize - 1] = None;
     assert_eq!(load.aborted(), 0);
-    site.set_port(holder, "up");
+    site.plug_in(holder);
     databases[holder as usize - 1] = Some(Database::start(&site, holder, directory.path()));
     site.daemons.spawn(holder);
     site.daemons.until_settled();

@@ -114,8 +114,8 @@ fn all_members_restart_without_the_api_server(cluster: &mut Cluster, vips: &[IpA
 
 fn leaving_member_keeps_its_node_in(cluster: &Cluster, vips: &[IpAddr]) {
     let member = cluster.member("node1");
-    cluster.kubectl("taint node node1 away:NoSchedule");
-    cluster.kubectl(&format!("-n {NAMESPACE} delete pods --field-selector spec.nodeName=node1"));
+    // The DaemonSet's controller deletes the pod. If the test did, a controller that had not seen the taint yet would replace it.
+    cluster.kubectl("taint node node1 away:NoExecute");
     eventually("the member has left", || member.state().ended.is_some());
     cluster.await_members();
     await_pods(cluster, vips, 2);

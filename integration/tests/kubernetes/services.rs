@@ -92,6 +92,7 @@ fn both_families_and_protocols_keep_the_client_address(cluster: &Cluster) {
 }
 
 fn traffic_spreads_by_pods(cluster: &Cluster, vip: IpAddr) {
+    await_spread(&cluster.network.client, vip, 4);
     let pods = spread(&cluster.network.client, vip, 400);
     println!("400 connections to three pods on one node and one on another: {:?}", pods.values());
     // The mean is 100, with a standard deviation of 9. A spread by nodes would give one pod 200.

@@ -27,6 +27,8 @@ impl Release {
     pub const V0_8: Self = Self::new(0, 8);
     /// The first release with `single_primary` and `health.connect_timeout`, and whose members withdraw their votes.
     pub const V0_9: Self = Self::new(0, 9);
+    /// The first release that refuses members before 0.9.
+    pub const V0_10: Self = Self::new(0, 10);
 
     const fn new(major: u32, minor: u32) -> Self {
         Self { major, minor }

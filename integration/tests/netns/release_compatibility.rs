@@ -1,4 +1,4 @@
-//! The part of the releases' public interface that only a running cluster shows: real responses, metrics with their
+//! The part of the released public interface that only a running cluster shows: real responses, metrics with their
 //! label values, the commands' output and the JSON log. The gate runs this module. The inventories and the other checks
 //! are in `crates/phalanx/tests/surface`.
 
@@ -10,8 +10,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use inventory::{JsonField, LogEvent, assert_kept, check_metric, columns, ensure, json_type};
-use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{KillOnDrop, SOON, Site, forwarder, http, output, program, until};
+use phalanx_integration::{KillOnDrop, SOON, Site, http, output, program, until};
 use phalanx_lab::metrics;
 use phalanx_lab::netns::Netns;
 use serde_json::Value;
@@ -117,7 +116,7 @@ fn running_cluster_keeps_the_released_interface() {
     assert_log(&log());
 }
 
-/// Version 0.1 answered any `Host`. Today `/healthz` does, and other routes answer the names of this machine.
+/// `/healthz` answers any `Host`, and other routes only the names of this machine.
 fn assert_hosts(netns: &Netns) {
     let host_name = std::fs::read_to_string("/proc/sys/kernel/hostname").expect("the host name");
     for (target, host, status) in [
@@ -156,11 +155,7 @@ fn assert_documents(documents: &[(String, Value)]) {
         "/v1/members members[].state string = other",
     ];
     assert_kept("json", &controls, |entry| {
-        let mut field = JsonField::parse(entry);
-        // Only a configuration that no release before 0.6 accepts gives a member this forwarder.
-        if (field.document, field.path) == ("/v1/status", "forwarder") && forwarder() == ForwarderKind::Tc {
-            field.values.push("tc");
-        }
+        let field = JsonField::parse(entry);
         let received: Vec<_> = documents.iter().filter(|(name, _)| name == field.document).collect();
         ensure(!received.is_empty(), "the test did not request this document")?;
         received.iter().try_for_each(|(_, document)| {

@@ -1,4 +1,4 @@
-//! Tests that the commands, flags, environment variables and exit codes of earlier releases still work.
+//! Tests that the released commands, flags, environment variables and exit codes still work.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -13,7 +13,7 @@ use super::inventory::{assert_kept, columns, ensure};
 /// Whether this build has `phalanx lab` with all of its flags.
 const HAS_FULL_LAB: bool = cfg!(all(feature = "lab", feature = "rawsock", feature = "xdp"));
 
-/// The releases' inventories list command lines, which this test parses but does not run.
+/// Entries are command lines, which this test parses but does not run.
 #[test]
 fn released_commands_and_flags_are_accepted() {
     assert_kept("commands", &["no-such-command", "run --no-such-flag", "decap --kind other"], |entry| {
@@ -28,7 +28,7 @@ fn released_commands_and_flags_are_accepted() {
     });
 }
 
-/// The releases' inventories list `COMMAND FLAG default VALUE` or `COMMAND FLAG env VARIABLE`. A nested
+/// Entries are `COMMAND FLAG default VALUE` or `COMMAND FLAG env VARIABLE`. A nested
 /// command is written as `service/add`.
 #[test]
 fn released_flags_keep_their_defaults_and_environment_variables() {

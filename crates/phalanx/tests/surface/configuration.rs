@@ -1,4 +1,4 @@
-//! Tests that the configuration fields, values and defaults of earlier releases still work.
+//! Tests that the released configuration fields, values and defaults still work.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! Reads the inventories in `releases/`, and checks their entries against JSON documents and metrics.
+//! Reads the inventories in `released/`, and checks their entries against JSON documents and metrics.
 //!
 //! `integration/tests/netns/release_compatibility.rs` includes this file too, and applies it to a running cluster.
 
@@ -20,19 +20,12 @@ pub(crate) fn crates() -> PathBuf {
     directories.find(|path| path.is_dir()).expect("the workspace")
 }
 
-/// Returns the entries of `KIND.txt` in all releases, each with the name of its release.
-pub(crate) fn entries(kind: &str) -> Vec<(String, String)> {
-    let releases = std::fs::read_dir(crates().join("phalanx/tests/surface/releases")).expect("the releases");
-    let mut releases: Vec<_> = releases.map(|release| release.expect("a release")).collect();
-    releases.sort_by_key(std::fs::DirEntry::file_name);
-    let mut entries = Vec::new();
-    for release in releases {
-        // A release that added nothing to this part of the public interface has no inventory file for it.
-        let text = std::fs::read_to_string(release.path().join(format!("{kind}.txt"))).unwrap_or_default();
-        let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
-        entries.extend(lines.map(|line| (release.file_name().display().to_string(), line.to_owned())));
-    }
-    assert!(!entries.is_empty(), "no release has a {kind}.txt");
+/// Returns the entries of `released/KIND.txt`.
+fn entries(kind: &str) -> Vec<String> {
+    let path = crates().join(format!("phalanx/tests/surface/released/{kind}.txt"));
+    let text = std::fs::read_to_string(path).expect("the inventory");
+    let entries: Vec<String> = text.lines().map(str::to_owned).collect();
+    assert!(!entries.is_empty(), "{kind}.txt is empty");
     entries
 }
 
@@ -41,17 +34,15 @@ pub(crate) fn entries(kind: &str) -> Vec<(String, String)> {
 pub(crate) fn assert_kept(kind: &str, controls: &[&str], mut check: impl FnMut(&str) -> Checked) {
     let broken: Vec<String> = entries(kind)
         .iter()
-        .filter_map(|(release, entry)| {
-            check(entry).err().map(|error| format!("{release}/{kind}.txt: {entry}\n    {error}"))
-        })
+        .filter_map(|entry| check(entry).err().map(|error| format!("{kind}.txt: {entry}\n    {error}")))
         .collect();
-    assert!(broken.is_empty(), "the interface of a release is broken:\n{}", broken.join("\n"));
+    assert!(broken.is_empty(), "the released interface is broken:\n{}", broken.join("\n"));
     for control in controls {
         assert!(check(control).is_err(), "the check of {kind}.txt accepts its negative control: {control}");
     }
 }
 
-/// Splits a line of a release's interface inventory at its first `N - 1` spaces. Missing columns are empty.
+/// Splits a line of an inventory at its first `N - 1` spaces. Missing columns are empty.
 pub(crate) fn columns<const N: usize>(entry: &str) -> [&str; N] {
     let mut columns = entry.splitn(N, ' ');
     std::array::from_fn(|_| columns.next().unwrap_or_default())

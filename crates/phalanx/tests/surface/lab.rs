@@ -8,7 +8,7 @@ use phalanx::lab::{Report, scenario};
 
 use super::inventory::{JsonField, assert_kept};
 
-/// The releases' inventories list the [`JsonField`]s of the output of `phalanx lab --json`.
+/// Entries are the [`JsonField`]s of the output of `phalanx lab --json`.
 #[test]
 fn released_report_fields_are_serialised() {
     let broken = BrokenReport {

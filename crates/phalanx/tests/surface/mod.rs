@@ -1,6 +1,6 @@
-//! Holds the public interface of every release, so that a change that breaks it fails CI.
+//! Holds the released public interface, so that a change that breaks it fails CI.
 //!
-//! `releases/VERSION/KIND.txt` lists what that release added, one entry per line. The entries were taken from the
+//! `released/KIND.txt` lists the interface of the last release, one entry per line. The entries were taken from the
 //! release, not from today's code. Each test describes the format of its kind, and passes made-up entries as negative
 //! controls. `integration/tests/netns/release_compatibility.rs` checks what needs a running cluster.
 

@@ -3,8 +3,6 @@
 # shellcheck disable=SC2034,SC2154 # workspace.sh sets `programs` and `tools`, and the scripts read the variables here.
 
 readonly optimised=$PWD/target/ci/phalanx-release
-# The releases that `cargo xtask upgrade` knows, oldest first.
-readonly OLD_RELEASES=(0.1 0.2 0.3 0.4 0.5 0.6 0.7 0.8)
 
 # The options that restrict `namespace_tests` to the areas on the command line.
 area_options=()
@@ -41,26 +39,8 @@ namespace_tests() {
         nextest run --profile "$2" "${area_options[@]}" "${@:3}"
 }
 
-# old_program RELEASE: builds it once, and keeps it in target/upgrade.
-old_program() {
-    needs build
-    "$programs/xtask" upgrade --from "$1" --build-only
-}
-
-# upgrade_from RELEASE: a rolling upgrade under traffic, with each forwarder that the release has.
-upgrade_from() {
-    needs install build optimised "old-program-$1"
-    "$programs/xtask" upgrade --from "$1" --program "$optimised"
-}
-
 # define_step NAME COMMAND...
 define_step() { eval "step_${1//-/_}() { ${*:2}; }"; }
-
-# define_upgrade RELEASE: defines the steps old-program-RELEASE and upgrade-RELEASE.
-define_upgrade() {
-    define_step "old-program-$1" old_program "$1"
-    define_step "upgrade-$1" upgrade_from "$1"
-}
 
 # select_steps_and_areas ARGUMENT...: sets `selected` and `area_options`. An argument that is no step, nor the first word of
 # one, is an area: the beginning of the names of tests. Areas without a step select the steps of the namespace tests.

@@ -41,7 +41,7 @@ enter_cache() {
 
     (($(du --summarize --block-size=1G "$copy/target" | cut -f 1) <= MAX_TARGET_GIB)) || rm -rf "$copy/target"
     rsync --recursive --links --perms --checksum --delete --exclude=/.git --exclude=target/ --filter=':- .gitignore' ./ "$copy/"
-    # The upgrade test reads earlier releases from the checkout's history.
+    # The upgrade test reads the previous release from the checkout's history.
     echo "gitdir: $(git rev-parse --absolute-git-dir)" >"$copy/.git"
     # This process holds the lock, which a step's leftovers must not inherit. It passes an interruption on.
     (trap - INT QUIT && exec bash "$copy/$1" "${@:2}") 9>&- &

@@ -22,7 +22,7 @@ use phalanx_lab::metrics;
 use phalanx_lab::netns::Netns;
 use phalanx_netlink::{Address, Veth, prepare_xdp_peer};
 
-/// The time limit for a daemon's start. Version 0.2 with XDP needs more than 10 s of CPU time.
+/// The time limit for a daemon's start.
 const START_WITHIN: Duration = Duration::from_secs(120);
 
 /// How often the server polls its sockets. It does not wait on them, because the daemon would pay for waking it.

@@ -51,7 +51,7 @@ struct Options {
 enum Layout {
     /// 100 services with the same 100 backends, then 1,000 with the same 10.
     Shared,
-    /// 100 services with 100 backends of their own each, then 1,000 with 10. Releases before 0.3 refuse that with XDP.
+    /// 100 services with 100 backends of their own each, then 1,000 with 10.
     Own,
 }
 

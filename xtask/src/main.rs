@@ -62,7 +62,8 @@ enum Task {
         #[command(subcommand)]
         task: ebpf::Task,
     },
-    /// Upgrade a cluster member by member from each earlier release, under traffic and with each forwarder. Needs root.
+    /// Upgrade clusters from the previous release and back, under traffic and with each forwarder. Needs root and
+    /// cargo-nextest.
     Upgrade(upgrade::Options),
     /// Write a release into one folder: tarballs, packages, an image, man pages, completions, bills of materials and
     /// checksums, for x86-64 and arm64. Needs Debian; see docs/contributing/releasing.md.

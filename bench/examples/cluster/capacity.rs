@@ -34,8 +34,8 @@ const PRECISION: f64 = 1.15;
 /// The range of rates that the search covers.
 const MIN_RATE: u32 = 500;
 const MAX_RATE: u32 = 1_000_000;
-/// The target, relative to release 0.2.
-const TARGET: f64 = 3.0;
+/// The target, relative to the first program, which is meant to be the previous release.
+const TARGET: f64 = 1.0;
 
 /// A candidate's cluster, which serves one trial after another.
 #[derive(Debug)]

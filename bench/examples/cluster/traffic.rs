@@ -30,7 +30,7 @@ pub(crate) struct Traffic {
     pub(crate) targets: Targets,
 }
 
-/// The highest ratios that a workload should have. The first program is meant to be release 0.3.
+/// The highest ratios that a workload should have. The first program is meant to be the previous release.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Targets {
     /// The whole cost, relative to DNAT's.
@@ -49,8 +49,8 @@ impl Targets {
 impl Traffic {
     pub(crate) fn short(options: &Options) -> Self {
         let targets = match options.sites {
-            None => Targets { dnat: Some(1.15), daemons: Some(0.2), ..Targets::NONE },
-            Some(_) => Targets { daemons: Some(0.5), ..Targets::NONE },
+            None => Targets { dnat: Some(1.15), daemons: Some(1.0), ..Targets::NONE },
+            Some(_) => Targets { daemons: Some(1.0), ..Targets::NONE },
         };
         Self { targets, ..Self::with_lifetimes("short", &[(100, 70)], options) }
     }

@@ -29,9 +29,9 @@ pub enum Action {
     /// (docs/operate/upgrade.md). A member that ran [`upgrade_from`](super::LabOptions::upgrade_from) runs the
     /// current binary afterwards.
     Upgrade(Option<u32>),
-    /// Makes a member leave once the cluster is safe to lose one, and restarts it with the binary in
-    /// [`upgrade_from`](super::LabOptions::upgrade_from).
-    Downgrade(u32),
+    /// Makes a member, or with `None` every member in turn, leave once the cluster is safe to lose one, and restarts it
+    /// with the binary in [`upgrade_from`](super::LabOptions::upgrade_from).
+    Downgrade(Option<u32>),
     /// Adds a backend to every member's configuration, or undrains it if it is already listed. `None` adds a new one.
     AddBackend(Option<u32>),
     /// Drains a backend, so that it gets no new flows.
@@ -129,7 +129,8 @@ impl fmt::Display for Action {
             }
             Self::Upgrade(Some(id)) => write!(f, "upgrade {id}"),
             Self::Upgrade(None) => write!(f, "upgrade all"),
-            Self::Downgrade(id) => write!(f, "downgrade {id}"),
+            Self::Downgrade(Some(id)) => write!(f, "downgrade {id}"),
+            Self::Downgrade(None) => write!(f, "downgrade all"),
             Self::AddBackend(Some(id)) => write!(f, "add backend {id}"),
             Self::AddBackend(None) => write!(f, "add a backend"),
             Self::DrainBackend(id) => write!(f, "drain backend {id}"),
@@ -335,7 +336,8 @@ mod tests {
             Action::RestartWith(Mistake::Firewall, 1, length),
             Action::Upgrade(None),
             Action::Upgrade(Some(1)),
-            Action::Downgrade(1),
+            Action::Downgrade(None),
+            Action::Downgrade(Some(1)),
             Action::AddBackend(None),
             Action::AddBackend(Some(1)),
             Action::DrainBackend(1),

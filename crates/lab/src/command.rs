@@ -45,7 +45,7 @@ pub struct LabArgs {
     #[arg(long, value_name = "SITE")]
     reserve_site: Option<u32>,
     /// With --topology bgp, let the members advertise through `route_table` and a BIRD on each host, instead of speaking
-    /// BGP themselves. --upgrade-from implies it.
+    /// BGP themselves.
     #[arg(long)]
     member_bird: bool,
     /// With --topology fabric, let the members advertise through `route_table` and an FRR on each host, instead of
@@ -164,7 +164,7 @@ pub struct LabArgs {
     #[arg(long, value_name = "FILE", requires = "chaos")]
     picture: Option<PathBuf>,
     /// Start the members with this binary of another version; --upgrade then switches them to the current one. If no
-    /// event is given, the lab adds a backend, drains one, upgrades every member, and downgrades the first.
+    /// event is given, the lab adds a backend, drains one, upgrades every member, and downgrades every member.
     #[arg(long, value_name = "PROGRAM", conflicts_with = "direct")]
     upgrade_from: Option<PathBuf>,
     /// Additional connections that are mostly idle; default: none, or a quarter of --connections with --upgrade-from.
@@ -500,12 +500,12 @@ mod tests {
     }
 
     #[test]
-    fn upgrade_scenario_upgrades_all_members_and_downgrades_one() {
+    fn upgrade_scenario_upgrades_all_members_and_downgrades_them() {
         let options = options(&["--upgrade-from", "old"]).unwrap();
         let actions: Vec<_> = options.events.iter().map(|event| event.action).collect();
         let changes = [Action::AddBackend(None), Action::DrainBackend(1)];
         assert_eq!(actions[..2], changes, "so that connections deviate");
-        assert_eq!(actions[2..], [Action::Upgrade(None), Action::Downgrade(1)]);
+        assert_eq!(actions[2..], [Action::Upgrade(None), Action::Downgrade(None)]);
         assert_eq!((options.connections, options.idle), (2000, 500));
     }
 

@@ -28,7 +28,7 @@ pub struct FailoverReport {
 }
 
 impl FailoverReport {
-    /// Asks a member for the cluster's failovers. Returns `None` if it does not respond, or is older than 0.4.
+    /// Asks a member for the cluster's failovers. Returns `None` if it does not respond.
     pub(crate) fn fetch(member: &Netns) -> Option<Vec<Self>> {
         let Events { events, .. } = ask_within(member, "/v1/events?kind=failover", TIMEOUT)?;
         let reports = events.into_iter().filter_map(|event| {

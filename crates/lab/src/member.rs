@@ -123,7 +123,7 @@ impl ClusterFile {
             .filter(|_| !self.forwarder_lines.contains("pin_dir"))
             .map(|directory| format!("pin_dir = \"{}\"\n", directory.display()))
             .unwrap_or_default();
-        // Omit the default value, because an older version may not accept it.
+        // A file that leaves the default out also tests that default.
         let cache = if self.cache == CACHE { String::new() } else { format!("cache = \"{}\"\n", self.cache) };
         let seeds: Vec<String> = self.seeds.iter().map(|seed| format!("\"{seed}\"")).collect();
         let mut text = format!(

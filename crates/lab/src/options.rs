@@ -255,10 +255,7 @@ impl LabOptions {
             self.method() != Method::L2 || !self.is_routed(),
             "method l2 needs members and backends on one segment: use ipip or gue, or the lan topology"
         );
-        ensure!(
-            !self.uses_catalog() || !(self.direct || self.upgrade_from.is_some()),
-            "the catalog needs members of the current version"
-        );
+        ensure!(!(self.uses_catalog() && self.direct), "the catalog needs members");
         ensure!(
             self.uses_fabric() || self.bfd && !self.member_frr,
             "--member-frr and --no-bfd need the fabric topology"
@@ -278,9 +275,8 @@ impl LabOptions {
             "--mixed-forwarders needs --forwarder xdp or tc"
         );
         ensure!(
-            !self.shared_hosts
-                || self.method() == Method::Snat && self.upgrade_from.is_none() && !self.checks_problems,
-            "--shared-hosts needs method snat, and works neither with --upgrade-from nor with a check of the members' problems"
+            !self.shared_hosts || self.method() == Method::Snat && !self.checks_problems,
+            "--shared-hosts needs method snat, and does not work with a check of the members' problems"
         );
         ensure!(!(self.uses_nat() && self.direct), "method nat needs members to translate the addresses");
         ensure!(
@@ -289,9 +285,8 @@ impl LabOptions {
              where a client enters"
         );
         ensure!(
-            !self.has_local_sites()
-                || self.upgrade_from.is_none() && !(self.chaos.is_some() && self.uses_fabric()),
-            "--owner-site local works neither with --upgrade-from nor with --chaos in a fabric, which drains whole sites"
+            !(self.has_local_sites() && self.chaos.is_some() && self.uses_fabric()),
+            "--owner-site local does not work with --chaos in a fabric, which drains whole sites"
         );
         ensure!(
             !self.checks_problems
@@ -347,9 +342,9 @@ impl LabOptions {
         self.topology == Topology::Bgp && !self.direct
     }
 
-    /// Returns true if BIRD speaks BGP for the members. Releases before 0.4 cannot do so themselves.
+    /// Returns true if BIRD speaks BGP for the members.
     pub fn uses_member_bird(&self) -> bool {
-        self.uses_bgp() && (self.member_bird || self.upgrade_from.is_some())
+        self.uses_bgp() && self.member_bird
     }
 
     /// Returns true if each member has uplinks to two routers that run FRR.

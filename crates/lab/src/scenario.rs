@@ -76,11 +76,11 @@ pub fn fabric_scenario(sites: u32, backends: u32) -> Vec<Event> {
     events
 }
 
-/// The default scenario for `--upgrade-from`. It changes the backends, upgrades every member, and then downgrades one.
+/// The default scenario for `--upgrade-from`. It changes the backends, upgrades every member, and then downgrades each.
 pub fn upgrade_scenario(backends: u32) -> Vec<Event> {
     let mut events = default_scenario(1, backends);
     let at = |seconds, action| Event { at: Duration::from_secs(seconds), action };
-    events.extend([at(9, Action::Upgrade(None)), at(12, Action::Downgrade(1))]);
+    events.extend([at(9, Action::Upgrade(None)), at(12, Action::Downgrade(None))]);
     events
 }
 
@@ -150,8 +150,8 @@ pub struct ScenarioArgs {
     /// Upgrade a member, or every member in turn, each time after the cluster reports that it is safe to lose one.
     #[arg(long, value_name = "[ID@]TIME")]
     pub upgrade: Vec<When>,
-    /// Downgrade a member to the binary given by --upgrade-from.
-    #[arg(long, value_name = "ID@TIME", requires = "upgrade_from")]
+    /// Downgrade a member, or every member in turn, to the binary given by --upgrade-from.
+    #[arg(long, value_name = "[ID@]TIME", requires = "upgrade_from")]
     pub downgrade: Vec<When>,
     /// Add a backend to every member's configuration.
     #[arg(long, value_name = "[ID@]TIME")]
@@ -431,7 +431,7 @@ fn event(name: &str, when: When) -> Result<Event> {
         "wrong-key" => Action::RestartWith(Mistake::WrongKey, target?, length),
         "firewall" => Action::RestartWith(Mistake::Firewall, target?, length),
         "upgrade" => Action::Upgrade(when.target),
-        "downgrade" => Action::Downgrade(target?),
+        "downgrade" => Action::Downgrade(when.target),
         "add-backend" => Action::AddBackend(when.target),
         "drain-backend" => Action::DrainBackend(target?),
         "crash-backend" => Action::CrashBackend(target?),
@@ -548,7 +548,6 @@ mod tests {
             ("[[event]]\nat = \"1s\"\ndo = \"kill\"\ntarget = 1\nfor = \"1s\"\n", "no duration"),
             ("[[event]]\nat = \"soon\"\ndo = \"kill\"\ntarget = 1\n", "at"),
             ("[[event]]\nat = \"1s\"\ndo = \"kill\"\ntarget = 1\nwho = 2\n", "who"),
-            ("[[event]]\nat = \"1s\"\ndo = \"downgrade\"\n", "needs a target"),
             ("[[event]]\nat = \"1s\"\ndo = \"loss\"\ntarget = 101\n", "1 to 100"),
             ("[[event]]\nat = \"1s\"\ndo = \"add-vip\"\ntarget = 1\n", "no target"),
         ] {

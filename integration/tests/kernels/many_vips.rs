@@ -2,8 +2,6 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use phalanx_netlink::{BpfFilter, BpfInstruction};
-
 use crate::network_fixture::{GuestSite, MEMBER, NEIGHBOUR4, NEIGHBOUR6, unchecked_service, within};
 use crate::reload::{Optmem, assert_kernel_receives, assert_served, reload, route_test_prefixes};
 
@@ -77,39 +75,6 @@ fn answer_arp_joins_the_groups_of_a_thousand_ipv6_vips() {
     }
     assert!(reload(&member, &(head + &services(&vips[..10]))));
     within(60, "the groups of removed VIPs are left", || (10..20).contains(&groups()));
-}
-
-/// Release 0.2 put all VIPs into one classic filter, which Linux 6.1 refuses to delete once it is longer than a page.
-#[test]
-fn long_filter_of_a_killed_0_2_member_is_removed() {
-    const HANDLE: u32 = 0x5048_4c58;
-    let site = GuestSite::with_veth();
-    // The test for hand-offs to 10.9.1.11, by which a member recognises its filter, after loads that stand for the VIPs.
-    let hand_off = [
-        (0x15, 0, 7, 0x0a09_010b),
-        (0x30, 0, 0, 23),
-        (0x15, 0, 5, 17),
-        (0x28, 0, 0, 20),
-        (0x45, 3, 0, 0x3fff),
-        (0xb1, 0, 0, 14),
-        (0x48, 0, 0, 16),
-        (0x15, 1, 0, 6081),
-        (0x06, 0, 0, u32::MAX),
-        (0x06, 0, 0, 2),
-    ];
-    let program = [(0, 0, 0, 0); 800].into_iter().chain(hand_off);
-    let program = program.map(|(code, jt, jf, k)| BpfInstruction { code, jt, jf, k }).collect();
-    let (mut netlink, index) = (site.member.netlink(), site.member.index("eth0"));
-    netlink.ensure_clsact(index).expect("add clsact");
-    netlink
-        .add_bpf_filter(&BpfFilter { index, priority: 1, handle: HANDLE, program })
-        .expect("add the filter");
-    let mut is_present =
-        || netlink.filters(index).expect("list the filters").iter().any(|filter| filter.handle == HANDLE);
-    assert!(is_present());
-
-    let _member = site.start(&site.member, &site.config(MEMBER, "rawsock", &["eth0"], &services(&[ipv4(0)])));
-    assert!(!is_present());
 }
 
 /// Scattered over 198.18.0.0/16, so that the VIPs do not merge into a few ranges.

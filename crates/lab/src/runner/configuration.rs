@@ -26,16 +26,15 @@ impl Lab {
         };
         let text = if self.options.uses_catalog() {
             member.with_state_dir(&text)
-        } else if (self.options.checks_problems || !self.options.drawn.is_empty())
-            && self.options.upgrade_from.is_none()
+        } else if self.options.checks_problems
+            || !self.options.drawn.is_empty()
+            || self.options.upgrade_from.is_some()
         {
             member.with_state_dir(&text) + &file.services_toml() + &self.drawn_services_toml()
         } else {
             text + &file.services_toml()
         };
-        // Version 0.1 has no admin socket.
-        let has_admin_socket = self.options.upgrade_from.is_none();
-        member.configure(&if has_admin_socket { member.with_socket(&text) } else { text })
+        member.configure(&member.with_socket(&text))
     }
 
     /// Returns the current settings and services of the member at `index`.

@@ -1,7 +1,6 @@
 //! Measures the share of *deviating* connections. These are not on their hashed backend, so they depend on flow
 //! records.
 
-use phalanx_flow::Method;
 use phalanx_forwarder::BackendKey;
 
 use super::super::hashed_backend::HashedBackendTable;
@@ -26,10 +25,6 @@ impl Lab {
     /// Reports a problem if a member disagrees with the lab on the hashed backend of some connections. The members take
     /// turns, starting with the one at index `first`.
     pub(super) fn cross_check(&mut self, first: usize) {
-        // With source NAT, members before 0.9 take the hash slot from other bits.
-        if self.options.upgrade_from.is_some() && self.options.method() == Method::Snat {
-            return;
-        }
         let (Some(table), Some(traffic)) = (self.hashed_backends(), &self.traffic) else { return };
         let target = self.world.target();
         for (turn, live) in traffic.ledger().live().iter().take(CROSS_CHECKS).enumerate() {

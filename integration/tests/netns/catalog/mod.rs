@@ -1,8 +1,7 @@
-//! The service catalog with real members: changes under traffic, replication, storage, and older releases.
+//! The service catalog with real members: changes under traffic, replication and storage.
 
 mod automation;
 mod changes;
-mod old_release;
 mod replication;
 mod storage;
 

@@ -407,4 +407,6 @@ fn control_config() -> Configuration<LittleEndian, Fixint, Limit<MAX_CONTROL>> {
 }
 
 #[cfg(test)]
+mod release_0_9;
+#[cfg(test)]
 mod tests;

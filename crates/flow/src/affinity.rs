@@ -39,9 +39,6 @@ impl Affinity {
 ///
 /// The low bits are the flow's row. Source NAT has a few sources for each row and backend, so a backend must occur in every
 /// row to get all of its sources, and the slot comes from the top bits instead.
-///
-/// Members before 0.9 always use the low bits. They need not agree with newer ones, because a SYN with source NAT carries its
-/// record to the other holder, and rule 4 guesses no backend in such a service.
 #[inline(always)]
 pub const fn slot_bits(hash: u64, has_source: bool) -> u64 {
     if has_source { hash >> 48 } else { hash }

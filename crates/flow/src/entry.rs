@@ -59,28 +59,21 @@ impl FlowFlags {
     /// The record is a guess: no member knew the flow, so it went to the hashed backend. A guess never replaces a live
     /// record that a SYN created.
     pub const RECOVERED: u8 = 1;
-    /// Reserved: the backend differed from the hashed backend when the record was created. This version never sets the
-    /// bit, but it is part of the wire format and of pinned BPF maps, and is honoured when received.
-    pub const DEVIATES: u8 = 2;
     /// The backup has acknowledged the current version of the record.
     pub const PROTECTED: u8 = 4;
     /// Replication does not keep this member's record up to date, so the record is used only while it is fresh
     /// (recently used).
     pub const STALE: u8 = 8;
-    /// Occurs only in flow tables adopted from version 0.1: a guess by its packet path that was never replicated. Such
-    /// entries are ignored.
-    pub const PRESUMED: u8 = 16;
     /// The connection is younger than `replicate_after`, or ended before that. Only its owner has the record, and keeps
     /// it in the half-open table.
     pub const YOUNG: u8 = 32;
     /// The established connection has been idle for its service's idle timeout. It no longer counts as active, and its
-    /// record is the first to be evicted. Its next packet clears the flag. Versions before 0.5 ignore it.
+    /// record is the first to be evicted. Its next packet clears the flag.
     pub const DORMANT: u8 = 64;
     /// `phalanx rebalance` has evicted the flow: a TCP connection is reset, and a UDP flow moves to its hashed backend.
-    /// Versions before 0.5 ignore it.
     pub const EVICTED: u8 = 128;
     /// The flags that describe one member's entry and not the flow. They are never sent, and are ignored when received.
-    pub const LOCAL: u8 = Self::PROTECTED | Self::STALE | Self::PRESUMED | Self::YOUNG;
+    pub const LOCAL: u8 = Self::PROTECTED | Self::STALE | Self::YOUNG;
 
     /// Whether every bit of `bits` is set.
     #[inline(always)]

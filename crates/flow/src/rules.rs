@@ -32,7 +32,6 @@ use crate::packet::Packet;
 
 mod apply_rule;
 mod classify_packet;
-mod compat_v0_1;
 mod cross_site_hops;
 mod fragments;
 mod hand_off;

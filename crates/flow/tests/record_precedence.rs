@@ -7,7 +7,6 @@ use core::net::IpAddr;
 use phalanx_flow::key::{TCP, UDP};
 use phalanx_flow::{
     BackendId, BackendIndex, FlowEntry, FlowFlags, FlowKey, FlowState, Method, Record, TIMESTAMP_MS_BITS,
-    WireVersion,
 };
 
 const STATES: [FlowState; 4] =
@@ -165,35 +164,4 @@ fn entry(record: &Record) -> FlowEntry {
         token: 0,
         requester: phalanx_flow::MemberId(0),
     }
-}
-
-#[test]
-fn wire_version_orders_connections_like_their_records() {
-    const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
-    // This includes times at which the 30 bits of 2 ms wrap. The unit that wraps to 0 counts as the next one.
-    for begin in [2, 1_800_000_000_000, (1 << 31) - 10, (1 << 31) + 2] {
-        let timestamps =
-            [0, 2, 4, 18, 2_000, DAY_MS, 12 * DAY_MS].map(|later| (begin + later) << TIMESTAMP_MS_BITS);
-        let kinds = [false, true].into_iter().flat_map(|recovered| STATES.map(|state| (recovered, state)));
-        let records: Vec<Record> = kinds
-            .flat_map(|(recovered, state)| {
-                let of = move |created_at| record(TCP, recovered, state, created_at, 0, 5);
-                timestamps.into_iter().chain([0]).map(of)
-            })
-            .collect();
-        for a in &records {
-            for b in &records {
-                // Both records belong to one connection, and a wire version does not order its updates.
-                if a.created_at == b.created_at && a.flags == b.flags {
-                    continue;
-                }
-                let replaced = WireVersion::of(&entry(a)).is_replaced_by(WireVersion::of(&entry(b)));
-                assert_eq!(replaced, a.is_replaced_by(b), "{a:?} {b:?}");
-            }
-        }
-    }
-    // Records created within 2 ms count as one connection.
-    let [a, b] = [1, 2]
-        .map(|counter| record(TCP, false, FlowState::Established, 6 << TIMESTAMP_MS_BITS | counter, 0, 5));
-    assert!(!WireVersion::of(&entry(&a)).is_replaced_by(WireVersion::of(&entry(&b))));
 }

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use phalanx_flow::{FlowEntry, FlowEvent, FlowEventKind, FlowState};
-use phalanx_forwarder::engine::entry::{is_visible, lifetime};
+use phalanx_forwarder::engine::entry::lifetime;
 
 use crate::abi::change;
 use crate::flow_tables::Walk;
@@ -139,7 +139,7 @@ impl XdpForwarder {
             // for too long. Such a flow has not expired.
             let promoted = kind == Kind::HalfOpen && self.maps.is_established(&key);
             match self.record(&names, &key, &entry, now_ms) {
-                Some(record) if kind != Kind::Cached && !promoted && is_visible(&entry) => {
+                Some(record) if kind != Kind::Cached && !promoted => {
                     events.push(FlowEvent::new(FlowEventKind::Expired, record));
                 }
                 _ => {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use phalanx_flow::{BackendId, FlowEntry, FlowFlags, FlowKey, FlowState, Record, flow_hash};
 use phalanx_forwarder::engine::entry::{
-    entry_of, invalidates_microflow, is_confirmed, is_replaced, is_visible, record_of,
+    entry_of, invalidates_microflow, is_confirmed, is_replaced, record_of,
 };
 use phalanx_forwarder::{FlowTable, FlowVersion, RowSet, ScanCursor, Upserted, eviction_threshold};
 
@@ -77,7 +77,7 @@ impl XdpForwarder {
         let (names, now_ms) = (read(&self.names), now_ms());
         let mut records = Vec::new();
         self.visit_half_open(&mut |key, entry| {
-            if is_wanted(entry) && is_visible(entry) {
+            if is_wanted(entry) {
                 records.extend(self.record(&names, key, entry, now_ms));
             }
         });
@@ -291,7 +291,7 @@ impl FlowTable for XdpForwarder {
 
     fn get(&self, key: &FlowKey) -> Option<Record> {
         let names = read(&self.names);
-        let (entry, _) = self.maps.entry(key).filter(|(entry, _)| is_visible(entry))?;
+        let (entry, _) = self.maps.entry(key)?;
         self.record(&names, key, &entry, now_ms())
     }
 
@@ -322,8 +322,7 @@ impl FlowTable for XdpForwarder {
         let (names, now_ms) = (read(&self.names), now_ms());
         let mut walk = Walk::at(cursor.position);
         let has_more = table.next_batch(&mut walk, &mut |key, entry| {
-            if is_visible(entry)
-                && let Some(record) = self.record(&names, key, entry, now_ms)
+            if let Some(record) = self.record(&names, key, entry, now_ms)
             {
                 visitor(&record);
             }

@@ -103,12 +103,6 @@ pub enum Item {
         /// Milliseconds since the packet.
         idle_ms: u32,
     },
-    /// The sender, which is not the acting owner, forwarded an unknown flow to its hashed backend. The receiver may
-    /// record that choice. Only legacy members (version 0.1) send this.
-    Hint {
-        /// The sender's choice, flagged as recovered.
-        record: Record,
-    },
     /// A cache fill: the record that the receiver requested in a hand-off. It is never sent unrequested.
     CacheFill {
         /// The record that the sender forwards by.
@@ -138,7 +132,7 @@ impl Item {
     /// The key of the item's flow.
     pub const fn key(&self) -> &FlowKey {
         match self {
-            Self::Associate { record, .. } | Self::Hint { record } | Self::CacheFill { record, .. } => {
+            Self::Associate { record, .. } | Self::CacheFill { record, .. } => {
                 &record.key
             }
             Self::End { key, .. }
@@ -184,7 +178,7 @@ pub enum Signal {
         /// Rows whose digests differ. The receiver of this reply sends its records of those rows.
         rows: Vec<u32>,
     },
-    /// Pinned hash slots of one service. Versions before 0.5 close the connection if they receive it.
+    /// Pinned hash slots of one service.
     Pins(PinList),
 }
 

@@ -70,7 +70,7 @@ const _: () = assert!(BATCH_ITEMS <= codec::MAX_ITEMS);
 ///
 ///  One flow at its owner, and its replication state:
 ///
-///                Changed (established), at_once, hint        every backup's ack, this version
+///                Changed (established), at_once              every backup's ack, this version
 ///   UNSENT ───────────────────────────────► UNPROTECTED ───────────────────────► PROTECTED
 ///                                            ▲   │ refused: stays                   │
 ///                                            └───┴──────────────────────────────────┘
@@ -452,7 +452,7 @@ impl Replicator {
         }
     }
 
-    /// Sends pinned hash slots to a connected peer, whose version must know them. A disconnect discards them.
+    /// Sends pinned hash slots to a connected peer. A disconnect discards them.
     pub fn send_pins(&mut self, peer: MemberId, pins: codec::PinList) {
         if let Some(peer) = self.peers.get_mut(&peer).filter(|peer| peer.connected) {
             peer.controls.push_back(Signal::Pins(pins));

@@ -37,7 +37,7 @@ pub struct HandOff {
     pub to: MemberSlot,
     /// The hop count to write into the header.
     pub hops: u8,
-    /// The member that a legacy (version 0.1) receiver may return the packet to, or [`MemberSlot::NONE`].
+    /// The last member on the packet's path that has the flow's record, or [`MemberSlot::NONE`].
     pub bypassed: MemberSlot,
     /// Becomes the receiver's [`Arrival::known`](super::Arrival::known).
     pub known: bool,

@@ -16,11 +16,11 @@ use crate::{
 pub struct Arrival {
     /// The number of hand-offs so far. 0: the packet came from the wire.
     pub hops: u8,
-    /// The member that the sender skipped because it suspects it. With `known`, the member that wants the packet back.
+    /// With `known`, the last member on the packet's path that has the flow's record.
     pub bypassed: Option<MemberId>,
     /// The member in `bypassed` has handed the packet off itself. It has a record of the flow, which may be stale.
     pub known: bool,
-    /// The version of the sender's record, or with `known` of the record that `bypassed` has. Not valid for a fragment.
+    /// The version of the record in `meta`. Not valid for a fragment.
     pub wire_version: WireVersion,
     /// The source and destination port of a fragment, from a member that saw the first fragment.
     pub ports: Option<[[u8; 2]; 2]>,

@@ -56,7 +56,7 @@ impl HandOffFlags {
     pub const ECHO_REPLY: u8 = 8;
     /// The bypassed member handed the packet off first. It has a record of the flow, which may be stale.
     pub const KNOWN: u8 = 16;
-    /// [`HandOffHeader::meta`] is valid. Version 0.1 does not set this flag, and uses the field for another number.
+    /// [`HandOffHeader::meta`] is valid. Every hand-off of a packet has this flag.
     pub const META: u8 = 32;
 
     /// Whether every bit of `bits` is set.
@@ -81,12 +81,10 @@ pub struct HandOffHeader {
     /// With [`HandOffFlags::META`]: the members that the packet has visited and the newest record that it has met (see
     /// [`crate::rules`]). Otherwise 0.
     pub meta: u64,
-    /// The sender. Version 0.1 sets [`HandOffFlags::BYPASSED`] and names instead the suspected member that should have
-    /// received the packet.
+    /// The sender, or with [`HandOffFlags::BYPASSED`] the last member on the packet's path that has the flow's record.
     pub bypassed: MemberId,
     /// With [`HandOffFlags::PORTS`]: the source port of a fragment's datagram, in network byte order. Without that flag
-    /// the two port fields together hold a [`WireVersion`]: that of the record in `meta`, or with
-    /// [`HandOffFlags::KNOWN`] that of the bypassed member's record.
+    /// the two port fields together hold a [`WireVersion`], that of the record in `meta`.
     pub source_port: [u8; 2],
     /// The destination port of a fragment's datagram, or the second half of a [`WireVersion`]. See `source_port`.
     pub destination_port: [u8; 2],

@@ -309,7 +309,6 @@ fn unknown_options_are_skipped_unless_critical() {
     assert_eq!(with(&geneve()[8..40]), Err(HandOffError::NoOption));
 }
 
-/// Version 0.1 uses the metadata field for another number.
 #[test]
 fn metadata_is_ignored_without_its_flag() {
     let with = |flags| {

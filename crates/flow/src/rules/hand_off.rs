@@ -3,6 +3,7 @@
 use super::apply_rule::Resolution;
 use super::hand_off_metadata::HandOffMeta;
 use super::owner_and_backups::{OWNER_AND_BACKUP, PREVIOUS_SHIFT, row_names};
+use super::record_lookup::Source;
 use super::select_rule::Step;
 use crate::decide::{Decision, Tables, Verdict};
 use crate::source_nat::number_of;
@@ -31,15 +32,22 @@ impl<T: Tables> Resolution<'_, T> {
             visited: holders.visited | skipped | local,
             abstained: holders.abstained | skipped | if abstains { local } else { 0 },
             entry_site: input.entry_site,
-            is_present: true,
             ..self.outgoing_record(&decision.entry)
         };
         (hand_off.meta, hand_off.wire_version) = meta_out.encode();
         hand_off.rows = row_names(&holders.row, &holders.previous);
-        // A legacy (version 0.1) holder cannot store the record for a SYN, so it returns the packet.
-        if self.step == Step::Begin || self.facts.wants_packet_back() {
+        if self.step == Step::Begin || self.has_own_record() {
             (hand_off.bypassed, hand_off.known) = (input.local.slot, true);
         }
+    }
+
+    /// Whether the hand-off names this member as one that has the flow's record. A reply with source NAT returns to that
+    /// member if no later one has a record.
+    #[inline(always)]
+    fn has_own_record(&self) -> bool {
+        let (env, records) = (&self.facts.env, self.facts.records);
+        let is_superseded = records.newest.source == Source::HandOff || records.backend_unknown;
+        records.own.is_some() && !is_superseded && !env.is_syn()
     }
 
     /// The record to send, or the site cursor if there is none. `created` is the record that [`Step::Begin`] has created.

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!  |      32      |    6    |     6     |   2   |    1    |    1    |     4     |   4    |     4      |    4     |
-//!  | backend name | visited | abstained | state | renewed | present | idle time | update | entry site | row site |
+//!  | backend name | visited | abstained | state | renewed |    1    | idle time | update | entry site | row site |
 //! ```
 //! Without a record, the `update` bits hold the site cursor. [`Arrival::wire_version`] holds the record's creation time. The ports
 //! of a fragment take that field's place in the header, so a fragment delivers no record.
@@ -19,6 +19,9 @@ use crate::entry::{FlowEntry, FlowFlags, FlowState};
 const IDLE_UNIT_MS: u64 = FRESH_MS / 16;
 /// The largest idle time, which stands for any longer one too.
 const IDLE_LONG: u8 = 15;
+
+/// The bit that every hand-off sets, so that its metadata differs from that of a packet from the wire.
+const PRESENT: u64 = 1 << 16;
 
 /// The update counter saturates at what its four bits can hold.
 pub(super) const MAX_UPDATE: u32 = 15;
@@ -52,8 +55,6 @@ pub(super) struct HandOffMeta {
     /// The site whose row the sender used. That is where the record's flow began. With source NAT: the record's
     /// source number.
     pub(super) row_site: u8,
-    /// The sender filled in the metadata. Legacy (version 0.1) members do not.
-    pub(super) is_present: bool,
 }
 
 impl HandOffMeta {
@@ -71,7 +72,6 @@ impl HandOffMeta {
         site_cursor: 0,
         entry_site: 0,
         row_site: 0,
-        is_present: false,
     };
 
     /// Unpacks the metadata of a received hand-off. The module's documentation has the layout.
@@ -98,7 +98,6 @@ impl HandOffMeta {
             site_cursor,
             entry_site: bits(4, 15),
             row_site: bits(0, 15),
-            is_present: true,
         }
     }
 
@@ -114,7 +113,7 @@ impl HandOffMeta {
             | (self.abstained as u64) << 20
             | (self.state as u64) << 18
             | (self.renewed as u64) << 17
-            | (self.is_present as u64) << 16
+            | PRESENT
             | (self.idle_time as u64) << 12
             | ((self.update | self.site_cursor) as u64) << 8
             | (self.entry_site as u64) << 4
@@ -168,7 +167,6 @@ mod tests {
         site_cursor: 0,
         entry_site: 15,
         row_site: 9,
-        is_present: true,
     };
 
     fn arrival(sent: &HandOffMeta) -> Arrival {

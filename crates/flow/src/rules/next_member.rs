@@ -14,8 +14,6 @@ use crate::member::{Liveness, MemberSlot};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum HopReason {
-    /// The member sent the packet through a legacy (version 0.1) member, and has the newer record.
-    NewerRecord,
     /// The member is owner or backup of the row of the entry site, where the client may have reused the
     /// tuple.
     EntrySiteHolder,
@@ -120,8 +118,7 @@ impl<T: Tables> Facts<'_, T> {
             self.owner_for_last_copy(),
         ];
         Route {
-            // The legacy (version 0.1) protocol overrides all other candidates.
-            next: first_hop![self.legacy_sender_with_newer_record(), hop],
+            next: hop,
             site_cursor: hop.remote_site.max(self.env.input.meta_in.site_cursor),
             has_authority: self.env.input.local.leased || !hop.is_some() && self.env.tables.in_lease_grace(),
         }
@@ -223,7 +220,7 @@ impl<T: Tables> Facts<'_, T> {
         reason: HopReason,
     ) -> Hop {
         let env = &self.env;
-        if !env.has_hops_left() || env.is_at_legacy_hop_limit() {
+        if !env.has_hops_left() {
             return Hop::NONE;
         }
         for slot in members {

@@ -121,15 +121,15 @@ impl Records {
             && self.newest.idle_time_ms >= SYN_RETRANSMIT_MS
     }
 
-    /// Reads this member's record from the flow table. It ignores the guesses that version 0.1 has left there.
+    /// Reads this member's record from the flow table.
     #[inline(always)]
     fn read_flow_table<T: Tables>(&mut self, env: &Env<'_, T>) {
         self.own = match env.tables.flow(&env.input.key) {
-            Some(entry) if !entry.flags.has(FlowFlags::PRESUMED) => {
+            Some(entry) => {
                 let idle_time_ms = u64::from(low(env.input.local.now_ms).wrapping_sub(entry.last_passed_ms));
                 Candidate { entry, source: Source::FlowTable, idle_time_ms }
             }
-            _ => Candidate::NONE,
+            None => Candidate::NONE,
         };
     }
 

@@ -1,6 +1,6 @@
 //! Stage 5: chooses the rule that applies to the packet. In each function the first guard that is true wins.
 
-use super::next_member::{HopReason, Route};
+use super::next_member::Route;
 use super::record_lookup::Source;
 use super::stage_results::Facts;
 use crate::FlowFlags;
@@ -60,15 +60,11 @@ impl Step {
 impl<T: Tables> Facts<'_, T> {
     /// Chooses what this member does with the packet. `route` has the next hop, if any member is left to ask.
     ///
-    /// The first two cases exist only in a cluster with legacy (version 0.1) members. In the third, the packet came
-    /// with a record whose backend this member's plan lacks, so only another member can forward it.
+    /// In the first case, the packet came with a record whose backend this member's plan lacks, so only another member
+    /// can forward it.
     #[inline(always)]
     pub(super) fn step(&self, route: &Route) -> Step {
-        if route.next.reason == HopReason::NewerRecord {
-            Step::HandOff
-        } else if self.is_syn_returned_by_legacy() {
-            Step::ForwardStateless
-        } else if self.records.backend_unknown {
+        if self.records.backend_unknown {
             if route.next.is_some() { Step::Return } else { Step::Refuse }
         } else if self.env.is_syn() {
             self.step_for_syn(route)

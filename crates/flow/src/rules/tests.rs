@@ -12,7 +12,7 @@ use crate::entry::{FlowEntry, FlowState, TIMESTAMP_MS_BITS, low, picked};
 use crate::member::{Liveness, MemberId};
 use crate::packet::{Fragment, Link, parse, tcp_flags, test_packets};
 use crate::{
-    BackendIndex, FlowEventKind, FlowFlags, FlowKey, FlowSeed, MemberSlot, Requester, Row, WireVersion,
+    BackendIndex, FlowEventKind, FlowFlags, FlowKey, FlowSeed, MemberSlot, Requester, Row,
 };
 
 mod differing_row_tables;
@@ -538,38 +538,15 @@ fn failed_backend_resets_tcp_and_moves_udp() {
     assert_eq!((handed_to(&decide_wire(&third)), decide_wire(&third).erase_cache), (Some(OWNER), true));
 }
 
-/// Legacy (version 0.1) members send only the creation time of a record.
 #[test]
-fn legacy_hand_offs_return_to_the_member_with_the_newer_record() {
-    let from_legacy =
-        |wire_version| Arrival { bypassed: Some(MemberId(0)), known: true, wire_version, ..hops(1) };
-    let created = |created_at| idle_for(0).map(|entry| FlowEntry { created_at, ..entry }).unwrap();
-    let backup = World { flow: idle_for(0), ..World::of(BACKUP) };
-    let asked = |wire_version, flags| backup.decide(&from_legacy(wire_version), flags);
-    assert_eq!(handed_to(&asked(WireVersion::of(&created(NOW)), ACK)), Some(OWNER));
-    assert_eq!(
-        asked(WireVersion::of(&created(CREATED_AT)), ACK).verdict,
-        FORWARDED,
-        "negative control: the local record is as new"
-    );
-    // The legacy (version 0.1) sender has recorded the connection, and hands the SYN on to notify this member.
-    let notified = asked(WireVersion(0), tcp_flags::SYN);
-    assert_eq!((handed_to(&notified), notified.action), (Some(OWNER), Action::Update));
-    assert!(notified.entry.flags.has(FlowFlags::STALE), "the local record is of the previous connection");
-    let back = World { flow: idle_for(0), ..World::of(OWNER) };
-    let back = back.decide(&hops(2), tcp_flags::SYN);
-    assert_eq!(
-        (back.verdict, back.action),
-        (FORWARDED, Action::Keep),
-        "a legacy member returned this member's own SYN"
-    );
-    // The fields that a legacy (version 0.1) receiver reads.
-    let third = World { flow: stale(idle_for(FRESH_MS)), ..World::of(THIRD) }.decide_wire(ACK);
-    let Verdict::HandOff(hand_off) = third.verdict else { panic!("{third:?}") };
-    assert_eq!(
-        (hand_off.bypassed, hand_off.known, hand_off.wire_version),
-        (THIRD, true, WireVersion::of(&created(CREATED_AT)))
-    );
+fn hand_off_names_its_sender_if_that_has_a_record() {
+    let named = |flow| {
+        let third = World { flow, ..World::of(THIRD) }.decide_wire(ACK);
+        let Verdict::HandOff(hand_off) = third.verdict else { panic!("{third:?}") };
+        (hand_off.bypassed, hand_off.known)
+    };
+    assert_eq!(named(stale(idle_for(FRESH_MS))), (THIRD, true));
+    assert_eq!(named(None), (MemberSlot::NONE, false));
 }
 
 #[test]

@@ -45,17 +45,8 @@ pub fn record_of(key: &FlowKey, entry: &FlowEntry, backend: BackendId, now_ms: u
     }
 }
 
-/// Whether the daemon may see an entry. Guesses that version 0.1 left in pinned tables are hidden.
-pub fn is_visible(entry: &FlowEntry) -> bool {
-    !entry.flags.has(FlowFlags::PRESUMED)
-}
-
 /// Whether `record` replaces `entry`. `backend` is the entry's backend, or `None` if it is no longer known.
 pub fn is_replaced(entry: &FlowEntry, backend: Option<BackendId>, record: &Record) -> bool {
-    if entry.flags.has(FlowFlags::PRESUMED) {
-        // A presumed entry has the creation time of the tuple's previous connection.
-        return record.created_at > entry.created_at;
-    }
     let version = Version::of(&record.key, entry);
     let backends = backend.map_or(Ordering::Greater, |backend| backend.cmp(&record.backend));
     version.is_replaced_by(record.version(), backends)

@@ -9,7 +9,6 @@ use super::{BACKEND_LEN, CodecError, ITEM_LEN, Item, MAX_ITEMS, NO_BACKEND};
 pub(super) const ASSOCIATE: u8 = 1;
 const END: u8 = 2;
 const TOUCH: u8 = 3;
-const HINT: u8 = 4;
 const IDLE_QUERY: u8 = 5;
 const IDLE_REPLY: u8 = 6;
 const CACHE_FILL: u8 = 7;
@@ -30,7 +29,7 @@ pub(super) fn encode_items(
     let indexes: Vec<u16> = items
         .clone()
         .map(|item| match item {
-            Item::Associate { record, .. } | Item::Hint { record } | Item::CacheFill { record, .. } => {
+            Item::Associate { record, .. } | Item::CacheFill { record, .. } => {
                 dictionary.index(&record.backend)
             }
             _ => NO_BACKEND,
@@ -118,7 +117,6 @@ fn encode_item(item: &Item, index: u16) -> [u8; ITEM_LEN] {
         Item::Associate { ref record, cache } => {
             of_record(ASSOCIATE, record, if cache { BIT_CACHE } else { 0 })
         }
-        Item::Hint { ref record } => of_record(HINT, record, 0),
         Item::CacheFill { ref record, token } => Fields { token, ..of_record(CACHE_FILL, record, 0) },
         Item::End { created_at, idle_ms, cache, .. } => {
             Fields { kind: END, created_at, idle_ms, bits: if cache { BIT_CACHE } else { 0 }, ..none }
@@ -223,7 +221,7 @@ impl Fields {
             state: FlowState::from_u8(self.state).ok_or(CodecError::Unknown("flow state"))?,
             flags: FlowFlags(
                 self.flags
-                    & (FlowFlags::RECOVERED | FlowFlags::DEVIATES | FlowFlags::DORMANT | FlowFlags::EVICTED),
+                    & (FlowFlags::RECOVERED | FlowFlags::DORMANT | FlowFlags::EVICTED),
             ),
             idle_ms: self.idle_ms,
         })
@@ -259,7 +257,6 @@ pub(super) fn decode_item(bytes: &[u8; ITEM_LEN], dictionary: &[BackendId]) -> R
         ASSOCIATE => {
             Item::Associate { record: fields.record(key, dictionary)?, cache: bits & BIT_CACHE != 0 }
         }
-        HINT => Item::Hint { record: fields.record(key, dictionary)? },
         CACHE_FILL => Item::CacheFill { record: fields.record(key, dictionary)?, token: fields.token },
         END => Item::End { key, created_at, idle_ms, cache: bits & BIT_CACHE != 0 },
         TOUCH => Item::Touch { key, created_at, idle_ms },

@@ -6,14 +6,14 @@ use super::*;
 use crate::testing::{backend, key, record};
 
 fn any_record() -> impl Strategy<Value = Record> {
-    (any::<(u16, u8, u64, u32, u32)>(), 0u8..4, 0u8..4).prop_map(
+    (any::<(u16, u8, u64, u32, u32)>(), 0u8..4, any::<u8>()).prop_map(
         |((n, to, created_at, update, idle_ms), state, flags)| Record {
             key: key(n),
             backend: backend(to),
             created_at,
             update,
             state: FlowState::from_u8(state).unwrap(),
-            flags: FlowFlags(flags),
+            flags: FlowFlags(flags & (FlowFlags::RECOVERED | FlowFlags::DORMANT | FlowFlags::EVICTED)),
             idle_ms,
         },
     )
@@ -22,7 +22,6 @@ fn any_record() -> impl Strategy<Value = Record> {
 fn any_item() -> impl Strategy<Value = Item> {
     prop_oneof![
         (any_record(), any::<bool>()).prop_map(|(record, cache)| Item::Associate { record, cache }),
-        any_record().prop_map(|record| Item::Hint { record }),
         any::<(u16, u64, u32, bool)>().prop_map(|(n, created_at, idle_ms, cache)| Item::End {
             key: key(n),
             created_at,
@@ -213,12 +212,12 @@ fn a_transfer_table_carries_associations_only() {
 #[test]
 fn protected_flag_is_not_sent() {
     let mut ours = record(1, 1);
-    ours.flags = FlowFlags(FlowFlags::PROTECTED | FlowFlags::DEVIATES);
+    ours.flags = FlowFlags(FlowFlags::PROTECTED | FlowFlags::DORMANT);
     let bytes = encode(&Frame::Batch { seq: 1, items: vec![Item::Associate { record: ours, cache: false }] });
     let frames = decode_all(&[&bytes]).unwrap();
     let [Frame::Batch { items, .. }] = frames.as_slice() else { panic!("one batch") };
     let Item::Associate { record, .. } = items[0] else { panic!("an association") };
-    assert_eq!(record.flags, FlowFlags(FlowFlags::DEVIATES));
+    assert_eq!(record.flags, FlowFlags(FlowFlags::DORMANT));
 }
 
 #[test]

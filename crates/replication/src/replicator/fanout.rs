@@ -5,7 +5,7 @@ use phalanx_flow::{FlowFlags, FlowKey, FlowState, MemberId, Record};
 use super::{Item, MAX_BACKLOG, Peer, Policy, Replicator};
 use crate::ranking::holders_of;
 
-/// A key that no flow has. A touch with this key carries the sender's clock, and earlier releases ignore it.
+/// A key that no flow has. A touch with this key carries the sender's clock.
 pub(super) const CLOCK_KEY: FlowKey = FlowKey { family: 6, ..FlowKey::NONE };
 
 impl Replicator {
@@ -123,12 +123,11 @@ impl Replicator {
         }
     }
 
-    /// Whether the flow needs to be replicated. A half-open flow does not, unless it is flagged as recovered or
-    /// deviating, or the policy is [`Policy::Syn`]. Nor does one that was reset before any answer, because the spoofed
+    /// Whether the flow needs to be replicated. A half-open flow does not, unless it is flagged as recovered,
+    /// or the policy is [`Policy::Syn`]. Nor does one that was reset before any answer, because the spoofed
     /// addresses of a SYN flood may answer with RSTs.
     pub fn needs_replication(&self, record: &Record) -> bool {
         if self.view.as_ref().is_some_and(|view| view.policy == Policy::Syn)
-            || record.flags.has(FlowFlags::DEVIATES)
             || record.flags.has(FlowFlags::RECOVERED)
         {
             return true;

@@ -137,7 +137,6 @@ impl Replicator {
                     flows.fill_cache(&record, token);
                 }
             }
-            Item::Hint { record } => self.apply_hint(flows, from, index, record, refused),
             Item::End { key, created_at, idle_ms, cache } => {
                 self.follow_clock(created_at);
                 let min_idle_ms = idle_ms.saturating_sub(IDLE_SLACK_MS);
@@ -186,35 +185,6 @@ impl Replicator {
             }
             Item::IdleReply { key, created_at, idle_ms } => {
                 self.handle_idle_reply(flows, from, &key, created_at, idle_ms);
-            }
-        }
-    }
-
-    /// Records the backend that a legacy (version 0.1) member chose for an unknown flow. The record is always flagged
-    /// as recovered, and gets a new local creation time.
-    fn apply_hint(
-        &mut self,
-        flows: &mut dyn Flows,
-        from: MemberId,
-        index: u16,
-        mut record: Record,
-        refused: &mut Refused,
-    ) {
-        if !self.holders(&record.key, record.created_at).contains(&Some(self.config.local)) {
-            self.counters.misplaced += 1;
-            return;
-        }
-        record.flags = record.flags.with(FlowFlags::RECOVERED, true);
-        record.created_at = self.clock.stamp(self.wall_ms());
-        record.update = 0;
-        match flows.upsert(&[record]).first() {
-            Some(Upserted::Applied) => {
-                self.counters.applied += 1;
-                self.replicate(record);
-            }
-            answer => {
-                let answer = answer.copied().unwrap_or(Upserted::Full);
-                refused.extend(self.handle_not_stored(flows, from, &record, answer).map(|why| (index, why)));
             }
         }
     }

@@ -157,7 +157,7 @@ impl Slot {
             }
             Item::Touch { created_at, idle_ms, .. } => self.touch = Some((created_at, idle_ms, at)),
             // Queries and replies have their own queue, and are not retransmitted.
-            Item::IdleQuery { .. } | Item::IdleReply { .. } | Item::CacheFill { .. } | Item::Hint { .. } => {}
+            Item::IdleQuery { .. } | Item::IdleReply { .. } | Item::CacheFill { .. } => {}
         }
     }
 
@@ -211,7 +211,7 @@ impl Slot {
 /// Advances the idle time of `item` from `at` to `now`.
 pub(super) fn aged_item(mut item: Item, at: Instant, now: Instant) -> Item {
     match &mut item {
-        Item::Associate { record, .. } | Item::Hint { record } | Item::CacheFill { record, .. } => {
+        Item::Associate { record, .. } | Item::CacheFill { record, .. } => {
             record.idle_ms = aged(record.idle_ms, at, now)
         }
         Item::Touch { idle_ms, .. } | Item::End { idle_ms, .. } => *idle_ms = aged(*idle_ms, at, now),

@@ -337,10 +337,16 @@ fn older_or_recovered_record_never_replaces_one_from_a_syn() {
     world.exchange();
     let made_by_syn = world.record(1, n).unwrap();
 
-    // A legacy (version 0.1) member that is not an owner or backup sends a hint with another backend.
-    let mut hint = record(n, 9);
-    hint.created_at = 0;
-    world.hint(1, hint);
+    // A member that is no holder sends a later guess with another backend.
+    let mut guess = record(n, 9);
+    guess.created_at = made_by_syn.created_at + 1;
+    guess.flags = FlowFlags(FlowFlags::RECOVERED);
+    let send_guess = |world: &mut World, guess| {
+        let holders = [1, 2].map(|id| (MemberId(id), vec![guess])).into();
+        world.send(3, TransferPlan { holders, ..TransferPlan::default() });
+        world.exchange();
+    };
+    send_guess(&mut world, guess);
     for id in [1, 2] {
         assert_eq!(world.record(id, n).unwrap().version(), made_by_syn.version());
         assert_eq!(world.record(id, n).unwrap().backend, backend(1));
@@ -356,10 +362,10 @@ fn older_or_recovered_record_never_replaces_one_from_a_syn() {
     world.exchange();
     assert_eq!(world.record(2, n).unwrap().state, FlowState::Closing);
 
-    // Negative controls: a hint for an unknown flow is recorded, and a SYN's record then replaces it.
+    // Negative controls: a guess for an unknown flow is recorded, and a SYN's record then replaces it.
     let m = (n + 1..).find(|&m| world.holders(m) == [1, 2]).unwrap();
-    hint.key = key(m);
-    world.hint(1, hint);
+    guess.key = key(m);
+    send_guess(&mut world, guess);
     assert_eq!(world.has(m), [1, 2]);
     assert!(world.record(2, m).unwrap().flags.has(FlowFlags::RECOVERED));
     assert_eq!(world.unprotected(), 0);

@@ -150,8 +150,7 @@ pub struct Counters {
     pub overflowed: u64,
     /// Creation times that were more than a day ahead of our clock, and so were not followed.
     pub clock_ahead: u64,
-    /// Records that had no creation time, and hints for flows of which we are neither owner nor backup. Neither are
-    /// applied.
+    /// Records that had no creation time. They are not applied.
     pub misplaced: u64,
     /// Frames received while replication is disabled.
     pub ignored: u64,

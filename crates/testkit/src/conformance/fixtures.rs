@@ -283,10 +283,8 @@ fn describe(record: &Record) -> String {
     let backend = backends().iter().position(|id| *id == record.backend);
     let backend = backend.map_or("?".to_owned(), |backend| backend.to_string());
     let mut text = format!("{:?}@{backend}", record.state);
-    for (bit, name) in [(FlowFlags::RECOVERED, "recovered"), (FlowFlags::DEVIATES, "deviates")] {
-        if record.flags.has(bit) {
-            let _ = write!(text, ",{name}");
-        }
+    if record.flags.has(FlowFlags::RECOVERED) {
+        text += ",recovered";
     }
     text
 }

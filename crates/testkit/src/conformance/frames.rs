@@ -8,7 +8,7 @@
 //!            icmp TYPE CODE [rest=N] [len=N] [quote=BYTES] [{ip packet that is quoted}]
 //!            proto=N [len=N]
 //!            payload [len=N] [of=PROTOCOL]     the payload of a non-first fragment; UDP by default
-//!            handoff PORT [hops=N] [cookie=N] [bypassed=ID | knows=ID | requester=ID] [ports=S,D] [echo=TOKEN | reply=TOKEN] [{ip packet}]
+//!            handoff PORT [hops=N] [cookie=N] [requester=ID] [ports=S,D] [echo=TOKEN | reply=TOKEN] [{ip packet}]
 //! at the end: [cut=BYTES] [pad=BYTES] [poke=OFFSET:HEX] of the whole frame
 //! ```
 
@@ -23,10 +23,8 @@ use phalanx_flow::{MemberId, Requester};
 pub const OUR_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
 /// The MAC address of the router that all traffic passes through.
 pub const ROUTER_MAC: [u8; 6] = [2, 0, 0, 0, 0, 2];
-/// The metadata of a test hand-off, which means "no record". Legacy hand-offs (with `version=1`, `bypassed` or `knows`)
-/// have [`DIGEST`] in this field.
+/// The metadata of a test hand-off, which means "no record".
 const META: u64 = 0x1_f000;
-const DIGEST: u64 = 0x1122_3344_5566_7788;
 /// The cache fill token of a test hand-off.
 pub const TOKEN: u16 = 77;
 /// The default cookie of a test hand-off.
@@ -290,9 +288,6 @@ fn hand_off(words: &mut Words<'_>) -> Vec<u8> {
         "hops",
         "cookie",
         "asked",
-        "version",
-        "bypassed",
-        "knows",
         "requester",
         "ports",
         "echo",
@@ -303,11 +298,6 @@ fn hand_off(words: &mut Words<'_>) -> Vec<u8> {
             "cookie" => header.cookie = number(value),
             // The mask of visited holders.
             "asked" => header.meta |= number(value) << 26,
-            "version" => header = HandOffHeader { meta: DIGEST, flags: HandOffFlags(0), ..header },
-            "bypassed" | "knows" => {
-                header = HandOffHeader { meta: DIGEST, flags: HandOffFlags(0), ..header };
-                header = header.bypassing(MemberId(number(value) as u32)).with_known(name == "knows");
-            }
             "requester" => {
                 let member = MemberId(number(value) as u32);
                 header = header.with_sender(Requester { member, token: TOKEN });

@@ -405,8 +405,7 @@ fn stale_records(start: &mut Start<'_>) {
     assert_eq!(header.meta >> 32, u64::from(backends()[1].short_name()));
     assert_eq!(
         (header.known(), header.bypassed().map(|member| member.0)),
-        (true, Some(1)),
-        "for version 0.1"
+        (true, Some(1))
     );
     // An older version may have been on its way while this member handed a FIN off, so it leaves the flag.
     let older = Record { created_at: 50, ..record(flow, 1, FlowState::Established) };
@@ -420,11 +419,6 @@ fn stale_records(start: &mut Start<'_>) {
     harness.forwarder().set_stale(&[flow], true);
     let last = format!("{HANDED} hops=4 {{{ACK}}}");
     assert_eq!(destination(&mut *harness, &last), ip("10.0.1.2"));
-    // A packet returns to a legacy (version 0.1) member that alone has its record.
-    let owner = World { row: vec![1, 2, 3], ..world };
-    harness.forwarder().install(owner.plan()).expect("a plan");
-    let unknown = format!("{HANDED} hops=1 knows=3 {{ip4 10.9.0.1>192.0.2.1 tcp 40011>80 A}}");
-    assert_eq!(destination(&mut *harness, &unknown), ip("10.0.0.3"));
 }
 
 fn removal(start: &mut Start<'_>) {

@@ -114,7 +114,6 @@ const fn role(reason: HopReason) -> &'static str {
         HopReason::SuspectedGlobalOwner => "the flow's suspected global owner",
         HopReason::ReturnToEntrySite => "the flow's owner at the entry site",
         HopReason::LastCopy => "the flow's acting owner, which lacks the record",
-        HopReason::NewerRecord => "which has a newer record",
     }
 }
 

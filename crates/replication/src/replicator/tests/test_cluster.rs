@@ -378,15 +378,6 @@ impl World {
         node.replicator.handle_event(now, &mut node.table.at(now), event);
     }
 
-    /// Member 3 sends `owner` a hint for an unknown flow, as a legacy (version 0.1) member does.
-    pub(super) fn hint(&mut self, owner: u32, record: Record) {
-        let bytes = codec::encode(&Frame::Batch { seq: 1 << 40, items: vec![Item::Hint { record }] });
-        let now = self.now;
-        let node = self.node(owner);
-        node.replicator.handle_data(now, &mut node.table.at(now), MemberId(3), &bytes).unwrap();
-        self.exchange();
-    }
-
     /// The forwarder of `id` records a new half-open flow.
     pub(super) fn syn(&mut self, id: u32, n: u16, to: u8, urgent: bool) {
         let record = Record {

@@ -429,7 +429,6 @@ fn plan(members: u32, ours: bool) -> Plan {
     plan.members = (1..=members)
         .map(|id| PlanMember {
             is_remote: false,
-            accepts_offloads: true,
             id: MemberId(id),
             address: IpAddr::V4((0x0a00_0000 + id).into()),
             liveness: Liveness::Alive,

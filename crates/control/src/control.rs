@@ -8,7 +8,7 @@ use phalanx_flow::backend_slots::RankedBackend;
 use phalanx_flow::row_table::RankingError;
 use phalanx_flow::{BackendId, FlowEvent, FlowEventKind, FlowKey, MemberId, MemberSlot, Record};
 use phalanx_forwarder::{Forwarder, InstallError, RowSet, STALE_AFTER, ServiceKey};
-use phalanx_membership::{Digest, KeyRing, MemberState, Release, View};
+use phalanx_membership::{Digest, KeyRing, MemberState, View};
 use phalanx_replication::{
     Event as ReplicationEvent, FlowVersion, PeerError, Policy, Ranking, Replicator, ViewInput,
 };
@@ -478,13 +478,7 @@ impl Control {
         self.with_context(now, |_, source_nat, context| source_nat.held.handle_view(context, &before));
         self.restart_idle_timers_if_unranked(&before);
         self.scans.removed.handle_view(now, &before, &view);
-        self.connection_log.handle_view(&view);
-        // An older member would undo or contradict dormant records, picks and pins.
-        let has_older_member = view.members.iter().any(|member| member.predates(Release::V0_5));
-        self.scans.load.pinned.are_outdated |= self.planner.set_has_older_member(has_older_member);
         self.scans.load.pinned.share(now, self.settings.local, &view, &mut self.replicator);
-        // With source NAT, the owner acts on a server's FIN or RST only if all members know those rules.
-        self.planner.follows_servers = !view.members.iter().any(|member| member.predates(Release::V0_6));
         let suspects_before = before.suspects();
         let resumed = self.resumed.take();
         let own = view.get(self.settings.local);

@@ -69,8 +69,6 @@ pub const HAS_NAT_REPLIES: u8 = 8;
 pub const HAS_BLOCKS: u8 = 16;
 /// A bit of [`Header::flags`]: the forwarding plan has source addresses, whose packets may be replies.
 pub const HAS_SOURCE_POOLS: u8 = 32;
-/// A bit of [`Header::flags`]: the acting owner acts on the servers' refusals, FINs and RSTs.
-pub const FOLLOWS_SERVERS: u8 = 64;
 /// A bit of [`Header::flags`]: the handover has no records left to deliver.
 pub const SETTLED: u8 = 128;
 /// A value of `SYNS`: an IP packet, followed by arbitrary bytes.
@@ -235,8 +233,8 @@ pub struct Member {
     pub family: u8,
     /// 1 if the member is at a remote site.
     pub remote: u8,
-    /// 1 if the member accepts hand-offs that are merged or have a partial checksum. Releases before 0.6 write 0.
-    pub accepts_offloads: u8,
+    /// Padding.
+    pub reserved: u8,
 }
 
 const _: () = assert!(size_of::<Member>() == 44);

@@ -43,8 +43,6 @@ pub struct Plan {
     pub has_new_suspect: bool,
     /// See [`Tables::is_settled`](phalanx_flow::decide::Tables::is_settled).
     pub is_settled: bool,
-    /// See [`SourceTables::follows_servers`](phalanx_flow::decide::SourceTables::follows_servers).
-    pub follows_servers: bool,
     /// The current row table.
     pub rows: Arc<[Row]>,
     /// The previous row table, during a handover. It has the same length as `rows`.
@@ -154,8 +152,6 @@ pub struct PlanMember {
     pub liveness: Liveness,
     /// Whether it is at a remote site.
     pub is_remote: bool,
-    /// Whether it is known to accept hand-offs that are merged or have a partial checksum, as a veth delivers them.
-    pub accepts_offloads: bool,
 }
 
 /// The settings of the hand-off tunnel between members.

@@ -124,8 +124,8 @@ pub enum Fault {
     LateSynAckReset,
     /// A flow table that is nearly full evicts only dormant connections.
     OnlyDormantEvicted,
-    /// Members claim version 0.5, so that none follows the servers. It is the negative control of those rules.
-    OlderMember,
+    /// With source NAT, the acting owner learns nothing from the servers' refusals, FINs and RSTs, and no handover settles.
+    ServersIgnored,
     /// One member takes the hash slot from the five-tuple although the service has affinity.
     AffinityIgnored,
     /// Members ignore their pins when the backends change. Only the aimed trials notice.
@@ -277,7 +277,7 @@ impl Fault {
             Self::SilenceUnnoticed => "silence-unnoticed",
             Self::LateSynAckReset => "late-syn-ack-reset",
             Self::OnlyDormantEvicted => "only-dormant-evicted",
-            Self::OlderMember => "older-member",
+            Self::ServersIgnored => "servers-ignored",
             Self::AffinityIgnored => "affinity-ignored",
             Self::PinsIgnored => "pins-ignored",
             Self::EarlierSlotsIgnored => "earlier-slots-ignored",
@@ -324,7 +324,7 @@ impl Fault {
                 Self::SilenceUnnoticed,
                 Self::LateSynAckReset,
                 Self::OnlyDormantEvicted,
-                Self::OlderMember,
+                Self::ServersIgnored,
             ])
             .find(|fault| fault.name() == name)
     }

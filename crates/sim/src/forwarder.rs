@@ -350,6 +350,7 @@ impl Forwarder for SimForwarder {
             Some(Fault::DormantDropped) => {
                 plan.services.iter_mut().for_each(|service| service.dormant = Duration::ZERO)
             }
+            Some(Fault::ServersIgnored) => plan.is_settled = false,
             Some(Fault::NoWindow) => plan.previous = None,
             Some(Fault::SettledAtOnce) => {
                 plan.is_settled = true;
@@ -422,6 +423,9 @@ impl Forwarder for SimForwarder {
         if self.fault == Some(Fault::SilenceUnnoticed) {
             // The SYN itself still carries its record to the other holder.
             events.retain(|event| event.kind != FlowEventKind::New);
+        }
+        if self.fault == Some(Fault::ServersIgnored) {
+            events.retain(|event| !event.kind.is_about_reply());
         }
         let believed = match self.fault {
             Some(Fault::ResetBelieved) => Some(FlowEventKind::ServerReset),

@@ -426,7 +426,7 @@ fn conforms_with_live_frames(hook: Hook) {
 }
 
 #[test]
-fn tc_hands_partial_checksums_only_to_members_that_complete_them() {
+fn tc_leaves_a_partial_checksum_to_the_receiver_of_a_hand_off() {
     /// The offset of the TCP checksum, and the length of a hand-off's headers.
     const CHECKSUM: usize = 50;
     const HAND_OFF: usize = 68;
@@ -438,17 +438,14 @@ fn tc_hands_partial_checksums_only_to_members_that_complete_them() {
             checksum::pseudo_header(4, &key.source, &key.destination, key.protocol, packet.l4_length.into());
         let mut partial = complete.clone();
         partial[CHECKSUM..][..2].copy_from_slice(&checksum::fold(sum).to_be_bytes());
-        for (accepts_offloads, expected) in [(true, &partial), (false, &complete)] {
             let world = world::World { row: vec![2, 3, 4], ..world::World::default() };
-            let mut plan = world.plan();
-            plan.members.iter_mut().for_each(|member| member.accepts_offloads = accepts_offloads);
+            let plan = world.plan();
             let limits = TableLimits { flows: 1024, half_open: 1024, cached: 1024 };
             let mut harness = SharedHarness(Rc::new(Xdp::start(Hook::Tc, plan, limits, InputMethod::Live)));
             harness.forwarder().set_next_hops(world.next_hops(harness.interface()));
             harness.forwarder().renew_lease(Duration::from_secs(60));
             let emitted = harness.exchange(std::slice::from_ref(&partial), 1);
             let [Emitted::Frame(hand_off)] = &emitted[..] else { panic!("{emitted:?}") };
-            assert_eq!(hand_off[CHECKSUM + HAND_OFF..], expected[CHECKSUM..], "{accepts_offloads}");
-        }
+            assert_eq!(hand_off[CHECKSUM + HAND_OFF..], partial[CHECKSUM..]);
     });
 }

@@ -403,8 +403,7 @@ fn has_full_transfers(context: &Context<'_>) -> bool {
 /// Whether comparisons include closing flows. In a stable cluster they do not: such flows come and go so fast that
 /// most rows would differ, and the owner resends those that are still active.
 fn compares_closing_flows(context: &Context<'_>) -> bool {
-    // The digests of earlier releases always include them.
-    context.activity.is_changing || context.view.members.iter().any(|member| member.predates(Release::V0_3))
+    context.activity.is_changing
 }
 
 /// Adds one slice of records to the rows' digests. Also notes this member's unprotected flows, which a backup's

@@ -66,8 +66,7 @@ struct Ended {
 impl Ended {
     /// Whether the connection may be only half closed, and would break without its record.
     fn depends_on_record(&self, planner: &Planner) -> bool {
-        // In a cluster with a member before 0.6, fully closed connections also stay in `Closing`, so they remain evictable.
-        let has_source = self.backend.uses(Method::Snat) && planner.follows_servers;
+        let has_source = self.backend.uses(Method::Snat);
         let is_off_hash =
             || planner.hashed_backend(&self.key).is_some_and(|(_, hashed)| hashed != Some(self.backend));
         self.state == FlowState::Closing && (has_source || is_off_hash())

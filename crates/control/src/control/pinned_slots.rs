@@ -155,7 +155,7 @@ impl PinnedSlots {
         }
         let unsent = pins.poll_unsent(now);
         informed.retain(|peer| view.get(*peer).is_some());
-        for peer in view.members.iter().filter(|peer| peer.known && !peer.predates(Release::V0_5)) {
+        for peer in view.members.iter().filter(|peer| peer.known) {
             if peer.id != local {
                 let lists = if informed.insert(peer.id) { pins.all(now) } else { unsent.clone() };
                 lists.into_iter().for_each(|list| replicator.send_pins(peer.id, list));

@@ -108,8 +108,6 @@ pub(super) enum Action {
     Update(Vec<Record>),
     /// Make this active flow dormant.
     MakeDormant(Record),
-    /// Remove this dormant flow from all its holders.
-    EvictDormant(Record),
     /// Ask the server of this flow with source NAT whether it still has the connection.
     AskServer(Record),
     /// Reset this version of a record, as a RST of its client would.
@@ -255,7 +253,6 @@ impl Control {
                     self.replay(now, dormant);
                 }
             }
-            Action::EvictDormant(record) => _ = self.evict_idle(now, &record),
             Action::AskServer(record) => {
                 self.connection_log.handle_probe(&self.planner, &*self.forwarder, &record);
                 self.source_nat.probes.ask_once(now, &record);

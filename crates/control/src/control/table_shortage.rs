@@ -91,7 +91,7 @@ impl Control {
     }
 
     /// Removes an idle flow from all its holders, unless it has seen a packet since `record` was read. Returns whether it did.
-    pub(super) fn evict_idle(&mut self, now: Instant, record: &Record) -> bool {
+    fn evict_idle(&mut self, now: Instant, record: &Record) -> bool {
         let (replicator, mut flows) = self.with_flows(now);
         if !replicator.evict_idle(now, &mut flows, record) {
             return false;

@@ -53,9 +53,9 @@ pub(super) const fn is_offer(round: u64) -> bool {
     round & OFFER != 0
 }
 
-/// Whether a member has served apart from this one, and so has a flow table, and whether it understands offers.
+/// Whether a member has served apart from this one, and so has a flow table.
 fn takes_offers(member: &MemberView) -> bool {
-    member.state == MemberState::Active && !member.admitted && member.release() >= Some(Release::V0_9)
+    member.state == MemberState::Active && !member.admitted
 }
 
 impl Offers {

@@ -73,13 +73,14 @@ impl ServicePlan {
     }
 }
 
-impl Services {
-    /// Whether the service balances by least connections now, by its setting or for a rebalance. No service does while
-    /// a member is too old for picks.
-    pub(super) const fn has_picks(&self, plan: &ServicePlan) -> bool {
-        (plan.config.settings.has_picks || plan.balance.picks_until.is_some()) && !self.has_older_member
+impl ServicePlan {
+    /// Whether the service balances by least connections now, by its setting or for a rebalance.
+    pub(super) const fn has_picks(&self) -> bool {
+        self.config.settings.has_picks || self.balance.picks_until.is_some()
     }
+}
 
+impl Services {
     fn find(&self, service: &ServiceKey) -> Option<&ServicePlan> {
         self.get(*self.positions.get(service)?)
     }
@@ -123,13 +124,13 @@ impl Planner {
 
     /// The services that have picks, each with its position and its backends for new flows.
     pub(crate) fn services_with_picks(&self) -> impl Iterator<Item = (u32, ServiceKey, &[RankedBackend])> {
-        let plans = (0..).zip(self.services.iter()).filter(|(_, plan)| self.services.has_picks(plan));
+        let plans = (0..).zip(self.services.iter()).filter(|(_, plan)| plan.has_picks());
         plans.map(|(index, plan)| (index, plan.config.key(), &plan.usable[..]))
     }
 
     /// Whether the flow's service has picks.
     pub(crate) fn has_picks(&self, key: &FlowKey) -> bool {
-        self.services.of(key).is_some_and(|(_, plan)| self.services.has_picks(plan))
+        self.services.of(key).is_some_and(|(_, plan)| plan.has_picks())
     }
 
     /// Gives a service picks until this time. Returns whether the forwarding plan changed.
@@ -180,13 +181,12 @@ impl Planner {
         &mut self,
         pins_of: impl Fn(&SlotSpace) -> Option<BTreeMap<u16, BackendId>>,
     ) -> bool {
-        let is_suspended = self.services.has_older_member;
         let mut needs_rebuild = false;
         let may_pin =
             |plan: &ServicePlan| plan.config.slot_space().is_some() || !plan.balance.pins.is_empty();
         for plan in self.services.selected_mut(may_pin) {
-            // A service loses its pins with its `affinity_timeout`, and while a member is too old for pins.
-            let pins = match plan.config.slot_space().filter(|_| !is_suspended) {
+            // A service loses its pins with its `affinity_timeout`.
+            let pins = match plan.config.slot_space() {
                 Some(space) => pins_of(&space),
                 None => (!plan.balance.pins.is_empty()).then(BTreeMap::new),
             };

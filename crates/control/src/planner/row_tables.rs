@@ -63,9 +63,6 @@ pub struct Rows {
     lost: LostMembers,
     other_side: Option<OtherSide>,
     boots: BTreeMap<MemberId, u64>,
-    view_digest: u64,
-    /// Whether the membership view has legacy members (version 0.1).
-    has_legacy: bool,
     /// Half of the other members are treated as suspected, which suggests that our site is partitioned.
     half_are_unresponsive: bool,
 }
@@ -86,7 +83,6 @@ impl Rows {
                 address: fixed.address,
                 liveness: Liveness::Alive,
                 is_remote: false,
-                accepts_offloads: true,
             }],
             rows: table.to_rows(|_| MemberSlot::NONE).into(),
             current: Arc::new(TableRanking::new(Arc::new(table), fixed.seed, fixed.backups)),
@@ -95,8 +91,6 @@ impl Rows {
             lost: LostMembers::default(),
             other_side: None,
             boots: BTreeMap::new(),
-            view_digest: 0,
-            has_legacy: false,
             half_are_unresponsive: false,
         })
     }
@@ -109,12 +103,6 @@ impl Rows {
     /// The current rows in the forwarder's format.
     pub(super) const fn current_rows(&self) -> &Arc<[Row]> {
         &self.rows
-    }
-
-    /// Whether the membership view has legacy members (version 0.1). Hand-offs are then not fragmented, because their XDP
-    /// program loses the fragments. They skip the bytes that hold a hand-off's token, and never request cache fills.
-    pub(super) const fn has_legacy(&self) -> bool {
-        self.has_legacy
     }
 
     /// The members in the order of their slots, and the rows of the previous owners and backups.
@@ -225,16 +213,13 @@ impl Rows {
                 address: member.address.ip(),
                 liveness: member.liveness,
                 is_remote: are_different_sites(own_site, &member.metadata.site),
-                accepts_offloads: member.release() >= Some(Release::V0_6),
             };
             match self.members.iter_mut().find(|known| known.id == member.id) {
                 Some(known) => *known = seen,
                 None => self.members.push(seen),
             }
         }
-        self.has_legacy = view.members.iter().any(|member| member.predates(Release::V0_2));
         self.half_are_unresponsive = !view.assumes_isolated && view.half_are_unresponsive(self.local);
-        self.view_digest = view.digest.0;
         self.lost.remove(|id| view.get(id).is_some_and(|member| member.known));
         self.track_other_side(view)?;
 

@@ -364,7 +364,7 @@ impl ServicePlan {
         // also off while half-open records are being evicted, because those connections need the current table.
         let earlier =
             earlier.or_else(|| self.frozen_slots().filter(|_| !all.is_flooded && last_contact.is_none()));
-        let has_picks = all.has_picks(self);
+        let has_picks = self.has_picks();
         // The lower bound of the half-open timeout. In these three cases the hash cannot replace a handshake's expired
         // record, so the record must last for as long as the server retransmits its SYN-ACK.
         let least_half_open = if self.takeover.is_some() || has_picks || config.source.is_some() {
@@ -382,7 +382,7 @@ impl ServicePlan {
             settings: ServiceSettings {
                 // Records from before a service became stateless would keep a drain waiting.
                 idle: if config.is_stateless { Duration::ZERO } else { config.idle },
-                dormant: all.dormancy(config),
+                dormant: dormancy(config),
                 half_open: config.half_open.max(least_half_open),
                 replicate_syn: replicate_syn || config.needs_every_record(),
                 has_picks,
@@ -443,8 +443,6 @@ pub(super) struct Services {
     pub(super) is_site_partly_suspected: bool,
     /// The forwarder evicts half-open records.
     pub(super) is_flooded: bool,
-    /// Some member is too old for dormant records, picks and pins.
-    pub(super) has_older_member: bool,
     /// The position of each service.
     pub(super) positions: Arc<HashMap<ServiceKey, usize>>,
     /// The positions of the services with `affinity_timeout`, by their VIP and the length of the client's prefix.
@@ -618,11 +616,6 @@ impl Services {
         changed
     }
 
-    /// How long the service's dormant records are kept. A UDP flow has no connection that could outlast its timeout.
-    pub(super) fn dormancy(&self, service: &Service) -> Duration {
-        if service.protocol == TCP && !self.has_older_member { service.dormant } else { Duration::ZERO }
-    }
-
     /// The services in the forwarder's format. `suspects` has the addresses of the suspected members.
     pub(super) fn to_plan(
         &self,
@@ -632,4 +625,9 @@ impl Services {
     ) -> Vec<PlanService> {
         self.plans.iter().map(|plan| plan.to_plan(self, backends, replicate_syn, suspects)).collect()
     }
+}
+
+/// How long the service's dormant records are kept. A UDP flow has no connection that could outlast its timeout.
+pub(super) const fn dormancy(service: &Service) -> Duration {
+    if service.protocol == TCP { service.settings.dormant } else { Duration::ZERO }
 }

@@ -902,20 +902,3 @@ fn last_owner_is_a_sole_survivor_only_after_a_loss() {
     }
 }
 
-#[test]
-fn hand_offs_are_fragmented_only_without_legacy_members() {
-    let running = |id, version: &str| MemberView {
-        metadata: Arc::new(Metadata { version: version.to_owned(), weight: 100, ..Metadata::default() }),
-        ..active(id)
-    };
-    let mut planner = Planner::new(fixed(1)).unwrap().fragmenting();
-    let mut fragments = |digest, members| {
-        planner.rows.set_view(&view(digest, members), true).unwrap();
-        planner.plan().handoff.fragment
-    };
-    assert!(fragments(1, vec![running(1, "0.2.0"), running(2, "0.2.0")]));
-    assert!(!fragments(2, vec![running(1, "0.2.0"), running(2, "0.1.0")]));
-    assert!(fragments(3, vec![running(1, "0.2.0"), running(2, "0.10.0")]), "upgraded");
-    assert!(!fragments(4, vec![running(1, "0.2.0"), running(2, "0.10.0"), running(3, "0.1.3")]));
-    assert!(fragments(5, vec![running(1, "0.2.0"), running(2, "0.10.0")]), "gone");
-}

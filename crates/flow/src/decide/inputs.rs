@@ -209,8 +209,6 @@ pub trait Tables {
 
 /// The further tables that source NAT reads.
 pub trait SourceTables: Tables {
-    /// Whether the acting owner acts on the servers' refusals, FINs and RSTs. Members before 0.6 do not.
-    fn follows_servers(&self) -> bool;
     /// The cookie of outgoing hand-offs, which keys the [hash](crate::source_nat::secret_hash) in a server's probe.
     fn cookie(&self) -> u64;
     /// The source addresses of a service, or [`SourcePool::NONE`].

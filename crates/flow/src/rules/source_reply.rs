@@ -199,7 +199,7 @@ impl<T: SourceTables> Resolution<'_, T> {
     #[inline(always)]
     fn observe_reply(&self, decision: &mut Decision) {
         let (env, newest) = (&self.facts.env, &self.facts.records.newest);
-        if !env.tables.follows_servers() || !self.facts.is_acting_owner() {
+        if !self.facts.is_acting_owner() {
             return;
         }
         if !newest.is_some() {
@@ -248,7 +248,7 @@ impl<T: SourceTables> Resolution<'_, T> {
             Some(id) if env.arrival.known => env.tables.slot_of(id),
             _ => MemberSlot::NONE,
         };
-        let is_for_owner = env.tables.follows_servers() && !self.facts.is_acting_owner();
+        let is_for_owner = !self.facts.is_acting_owner();
         // The SYN-ACK has passed the acting owner, which had no record for it. That owner may have repeated the SYN
         // from another source, so the client must not get this SYN-ACK.
         let is_outdated = is_answer

@@ -271,10 +271,6 @@ impl Tables for View<'_, '_> {
 }
 
 impl SourceTables for View<'_, '_> {
-    fn follows_servers(&self) -> bool {
-        self.plan().plan.follows_servers
-    }
-
     fn cookie(&self) -> u64 {
         self.plan().plan.handoff.cookie
     }

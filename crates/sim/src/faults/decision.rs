@@ -3,7 +3,7 @@
 use phalanx_flow::decide::{Action, Began, Decision, Outcome, Tables as _};
 use phalanx_flow::packet::{Packet, PacketKind};
 use phalanx_flow::rules::{MAX_HAND_OFFS, PacketContext, decide_into};
-use phalanx_flow::{Arrival, FlowEntry, Record, Verdict};
+use phalanx_flow::{Arrival, FlowEntry, FlowEventKind, Record, Verdict};
 use phalanx_forwarder::engine::Engine;
 
 use super::Fault;
@@ -28,10 +28,11 @@ pub(crate) fn corrupt_arrival(fault: Option<Fault>, arrival: &mut Arrival) {
 
 /// Applies a fault to an incoming packet.
 pub(crate) fn corrupt_packet(fault: Option<Fault>, engine: &Engine, packet: &Packet) -> Packet {
-    if fault == Some(Fault::FinNotCompared)
+    if matches!(fault, Some(Fault::FinNotCompared | Fault::ServersIgnored))
         && let Some(entry) = engine.snapshot(&packet.key).flow.filter(FlowEntry::has_server_fin)
     {
-        return Packet { tcp_acknowledgment: entry.sequence(), ..*packet };
+        let short_by = u32::from(fault == Some(Fault::ServersIgnored));
+        return Packet { tcp_acknowledgment: entry.sequence().wrapping_sub(short_by), ..*packet };
     }
     Packet { is_rejection: packet.is_rejection && fault != Some(Fault::RejectionIgnored), ..*packet }
 }
@@ -96,6 +97,10 @@ pub(crate) fn decide_with_fault(
             engine.upsert_cache(&learned);
             decision
         }
+        (Fault::ServersIgnored, _) => match rule(arrival) {
+            withheld if withheld.event == Some(FlowEventKind::Refused) => Decision { verdict: Verdict::ToClient, ..withheld },
+            decision => decision,
+        },
         _ => rule(arrival),
     }
 }

@@ -443,8 +443,7 @@ pub(super) fn start(
         transfer_address: Some(SocketAddr::new(node.address.ip(), 7947)),
         fingerprint: [node.id.0 as u8; 32],
         cache: node.cache,
-        version: if settings.fault == Some(crate::faults::Fault::OlderMember) { "0.5.0" } else { "sim" }
-            .to_owned(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
         backends: list_digest(settings, node),
         ..Metadata::default()
     };

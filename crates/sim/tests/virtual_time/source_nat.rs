@@ -35,7 +35,7 @@ fn no_client_sees_a_refusal_or_waits_and_the_copy_only_saves_time() {
     assert!(counts.refused == 0 && counts.late == 0 && counts.crowded <= 2, "{counts:?}");
     let counts = outcome(Some(Fault::SynCopyLost));
     assert!(counts.refused == 0 && counts.late > 20, "{counts:?}");
-    assert!(outcome(Some(Fault::OlderMember)).refused > 0);
+    assert!(outcome(Some(Fault::ServersIgnored)).refused > 0);
     for name in ["backend-refuses+crash", "backend-refuses+leave"] {
         assert_eq!(broken(name, None), 0, "{name}");
     }
@@ -53,24 +53,24 @@ fn daemon_that_returns_does_not_retry_an_old_syn() {
 fn closed_and_reset_connections_free_their_sources() {
     let counts = run("servers-reset", None, CHECKPOINT).sources;
     assert!(counts.closed > 300 && counts.lingering == 0, "{counts:?}");
-    let counts = run("servers-reset", Some(Fault::OlderMember), CHECKPOINT).sources;
+    let counts = run("servers-reset", Some(Fault::ServersIgnored), CHECKPOINT).sources;
     assert!(counts.lingering > counts.closed / 2, "{counts:?}");
 }
 
 #[test]
-fn forged_segments_end_no_connection_that_older_members_keep() {
+fn forged_segments_end_no_connection_that_would_survive_if_servers_were_ignored() {
     assert_eq!(broken("forged-replies", None), 0);
     for fault in [Fault::ResetBelieved, Fault::FinNotCompared] {
         assert!(broken("forged-replies", Some(fault)) > 0, "{}", fault.name());
     }
-    // In every release, a RST in the client's name ends a connection that then stays silent for `reset_linger`, and no other.
+    // A RST in the client's name ends a connection that then stays silent for `reset_linger`, and no other.
     let linger_ends = Duration::from_secs(109);
     let early_and_late = |fault| {
         let report = run("forged-both-ways", fault, None);
         let late = report.broken_since(linger_ends);
         (report.broken_at.len() as u64 - late, late)
     };
-    for fault in [None, Some(Fault::OlderMember)] {
+    for fault in [None, Some(Fault::ServersIgnored)] {
         let (early, late) = early_and_late(fault);
         assert!(early == 0 && late > 0, "{fault:?}: {early} early, {late} late");
     }
@@ -80,7 +80,7 @@ fn forged_segments_end_no_connection_that_older_members_keep() {
 #[test]
 fn lost_connections_are_reset_promptly_but_not_by_a_member_that_was_cut_off() {
     assert_eq!(run("crash+crash", None, CHECKPOINT).sources.hanging, 0);
-    assert!(run("crash+crash", Some(Fault::OlderMember), CHECKPOINT).sources.hanging > 0);
+    assert!(run("crash+crash", Some(Fault::ServersIgnored), CHECKPOINT).sources.hanging > 0);
     let breaks = |seed, fault| {
         let options = Options { trial: Trial::named("unplug"), fault, snat: true, ..Options::default() };
         runner::run(seed, options).broken_since(Duration::ZERO) > 0

@@ -252,7 +252,6 @@ impl World {
             members: (1..=4)
                 .map(|id| PlanMember {
                     is_remote: false,
-                    accepts_offloads: true,
                     id: MemberId(id),
                     address: ip(&format!("10.0.0.{id}")),
                     liveness: liveness(id),
@@ -260,7 +259,6 @@ impl World {
                 .collect(),
             has_new_suspect: self.has_new_suspect,
             is_settled: false,
-            follows_servers: true,
             rows: rows(&self.row),
             previous: self.previous.as_deref().map(rows),
             handoff: Handoff {

@@ -157,7 +157,6 @@ impl SynRetries {
             return;
         };
         if is_sole_owner
-            && context.planner.follows_servers
             && is_current(context, record)
             && self.try_next_backend(context, syn)
         {

@@ -421,21 +421,6 @@ fn connection_pins_its_client_in_the_other_services_of_the_vip() {
 }
 
 #[test]
-fn older_member_suspends_picks_and_pins() {
-    let mut cluster = Cluster::of_three(&[sticky(2)]);
-    cluster.use_only(&[1], &[]);
-    cluster.connect(0..1);
-    cluster.use_only(&[2], &[]);
-    let mut view = View::clone(cluster.members[&1].0.view());
-    view.members[2].metadata =
-        Arc::new(Metadata { weight: 100, version: "0.4.0".to_owned(), ..Metadata::default() });
-    cluster.show(view);
-    assert_eq!(cluster.next_backends(), [2].into());
-    cluster.reload_all(&[least(2)]);
-    assert_eq!(cluster.forwarder(1).picks_left(0), None);
-}
-
-#[test]
 fn rebalance_of_a_hashed_service_resets_its_surplus_at_the_rate_and_refills_evenly() {
     let mut cluster = Cluster::of_three(&[hashed(4)]);
     cluster.use_only(&[1, 2], &[]);

@@ -12,12 +12,8 @@ fn with_dormancy(dormant: Duration) -> Service {
 }
 
 /// Returns a cluster whose only connection has outlasted its idle timeout.
-fn after_idle_timeout(dormant: Duration, version: &str) -> Cluster {
+fn after_idle_timeout(dormant: Duration) -> Cluster {
     let mut cluster = Cluster::of_three(&[with_dormancy(dormant)]);
-    let mut view = View::clone(cluster.members[&1].0.view());
-    view.members[2].metadata =
-        Arc::new(Metadata { weight: 100, version: version.to_owned(), ..Metadata::default() });
-    cluster.show(view);
     assert!(cluster.send(1, 0, "S") && cluster.send(1, 0, "A"));
     cluster.pass(EXPIRED);
     cluster
@@ -30,23 +26,18 @@ fn dormancy(cluster: &Cluster) -> [Option<bool>; 2] {
 
 #[test]
 fn idle_connection_becomes_dormant_on_both_holders_and_leaves_the_gauge() {
-    let cluster = after_idle_timeout(DORMANT, "0.5.0");
+    let cluster = after_idle_timeout(DORMANT);
     assert_eq!(dormancy(&cluster), [Some(true); 2]);
     for holder in cluster.holders(0) {
         let counters = cluster.forwarder(holder).counters();
         assert_eq!((counters.flows, counters.dormant), (0, 1));
     }
-    assert_eq!(dormancy(&after_idle_timeout(Duration::ZERO, "0.5.0")), [None; 2], "negative control");
-}
-
-#[test]
-fn no_record_becomes_dormant_beside_an_older_member() {
-    assert_eq!(dormancy(&after_idle_timeout(DORMANT, "0.4.0")), [None; 2]);
+    assert_eq!(dormancy(&after_idle_timeout(Duration::ZERO)), [None; 2], "negative control");
 }
 
 #[test]
 fn packet_wakes_the_record_on_both_holders() {
-    let mut cluster = after_idle_timeout(DORMANT, "0.5.0");
+    let mut cluster = after_idle_timeout(DORMANT);
     assert!(cluster.send(1, 0, "A"));
     cluster.pass(TICK);
     assert_eq!(dormancy(&cluster), [Some(false); 2]);
@@ -54,7 +45,7 @@ fn packet_wakes_the_record_on_both_holders() {
 
 #[test]
 fn dormant_record_expires_in_the_end() {
-    let mut cluster = after_idle_timeout(DORMANT, "0.5.0");
+    let mut cluster = after_idle_timeout(DORMANT);
     cluster.pass(DORMANT - EXPIRED);
     assert_eq!(dormancy(&cluster), [Some(true); 2]);
     cluster.pass(2 * EXPIRED);
@@ -63,7 +54,7 @@ fn dormant_record_expires_in_the_end() {
 
 #[test]
 fn dormant_record_survives_the_loss_of_its_owner_and_stays_dormant() {
-    let mut cluster = after_idle_timeout(DORMANT, "0.5.0");
+    let mut cluster = after_idle_timeout(DORMANT);
     let [owner, _] = cluster.holders(0);
     cluster.members.remove(&owner);
     let others: Vec<u32> = cluster.members.keys().copied().collect();

@@ -15,8 +15,8 @@ fn settled_pair() -> Cluster {
     cluster
 }
 
-/// Has member 1 lose member 2, and then meet it again. Member 2 runs `version`, and lacks flow 0.
-fn meet_again(cluster: &mut Cluster, version: &str) {
+/// Has member 1 lose member 2, and then meet it again. Member 2 lacks flow 0.
+fn meet_again(cluster: &mut Cluster) {
     assert!(cluster.forwarder(2).remove(&key(0), 0, Duration::ZERO));
     mark_all_stale(cluster.forwarder(2));
     let now = cluster.now;
@@ -27,7 +27,6 @@ fn meet_again(cluster: &mut Cluster, version: &str) {
     survivor.handle_view(now, Arc::new(alone));
     merging.pending = Some(Digest(3));
     merging.members[1].admitted = false;
-    Arc::make_mut(&mut merging.members[1].metadata).version = version.to_owned();
     survivor.handle_view(now, Arc::new(merging));
     cluster.deliver();
 }
@@ -37,21 +36,18 @@ fn transferred(cluster: &Cluster) -> usize {
 }
 
 #[test]
-fn returning_member_gets_only_the_rows_that_differ_unless_it_is_older() {
-    for version in ["0.9.0", "0.8.0"] {
+fn returning_member_gets_only_the_rows_that_differ() {
         let mut cluster = settled_pair();
         let before = transferred(&cluster);
-        meet_again(&mut cluster, version);
+        meet_again(&mut cluster);
         cluster.pass(4 * TICK);
         let table = cluster.members[&1].0.planner().rows.current();
         let in_row = (0..FLOWS).filter(|n| table.row_of(&key(*n), 0) == table.row_of(&key(0), 0)).count();
-        let expected = if version == "0.9.0" { in_row } else { FLOWS.into() };
-        assert_eq!(transferred(&cluster) - before, expected, "{version}");
-        assert!(cluster.ready_for(1, 3), "{version}");
+        assert_eq!(transferred(&cluster) - before, in_row);
+        assert!(cluster.ready_for(1, 3));
         let is_trusted =
             |n| cluster.forwarder(2).get(&key(n)).is_some_and(|record| !record.flags.has(FlowFlags::STALE));
-        assert!((0..FLOWS).all(is_trusted), "{version}");
-    }
+        assert!((0..FLOWS).all(is_trusted));
 }
 
 #[test]
@@ -59,7 +55,7 @@ fn all_records_follow_an_offer_without_a_reply() {
     let mut cluster = settled_pair();
     let before = transferred(&cluster);
     cluster.cut = vec![(1, 2)];
-    meet_again(&mut cluster, "0.9.0");
+    meet_again(&mut cluster);
     cluster.pass(REPLY_WITHIN - TICK);
     assert_eq!(transferred(&cluster), before);
     assert!(!cluster.ready_for(1, 3));

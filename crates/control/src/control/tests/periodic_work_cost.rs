@@ -44,7 +44,7 @@ fn gossiped_counts_install_no_plan() {
         std::iter::from_fn(|| control.poll_event()).any(|event| matches!(event, Event::Installed(_)))
     };
     assert!(!installs_after(&|metadata| metadata.flows = 7));
-    assert!(installs_after(&|metadata| metadata.version = "0.4.0".to_owned()));
+    assert!(installs_after(&|metadata| metadata.weight += 1));
 }
 
 #[test]

@@ -7,7 +7,7 @@ const SHORT_IDLE: Duration = Duration::from_secs(30);
 
 /// Returns two members that hold `count` records with source NAT, after two scans. The first are dormant, and of those
 /// every other one has outlasted its idle timeout.
-fn holding(count: u16, version: &str) -> Cluster {
+fn holding(count: u16) -> Cluster {
     let backend = BackendId::new(backend().ip(), Method::Snat, 80);
     let hour = Duration::from_secs(3_600);
     let settings = ServiceSettings {
@@ -23,7 +23,6 @@ fn holding(count: u16, version: &str) -> Cluster {
         cluster.forwarder(id).renew_lease(hour);
     }
     cluster.see(&[1, 2], &[], 1, None);
-    cluster.set_version(2, version);
     cluster.pass(LINGER + 20 * TICK);
     cluster.set_next_hops();
     let flags = |n| FlowFlags::default().with(FlowFlags::DORMANT, n < DORMANT);
@@ -47,7 +46,7 @@ fn holding(count: u16, version: &str) -> Cluster {
 #[test]
 fn each_member_estimates_the_total_and_asks_once_about_idle_dormant_flows_above_half() {
     for (count, is_high) in [(27_000, false), (40_000, true)] {
-        let cluster = holding(count, "0.6.0");
+        let cluster = holding(count);
         for (id, (control, _)) in &cluster.members {
             let usage = *control.source_usage().values().next().expect("an estimate");
             assert!(usage.records.abs_diff(count.into()) < u64::from(count) / 10, "{usage:?}");
@@ -60,16 +59,8 @@ fn each_member_estimates_the_total_and_asks_once_about_idle_dormant_flows_above_
 }
 
 #[test]
-fn idle_dormant_flows_yield_above_half_beside_a_member_of_0_5() {
-    let cluster = holding(40_000, "0.5.0");
-    for id in [1, 2] {
-        assert!((0..DORMANT).all(|n| cluster.has(id, n) != n.is_multiple_of(2)) && cluster.has(id, DORMANT));
-    }
-}
-
-#[test]
 fn sources_are_counted_again_only_after_many_changes() {
-    let mut cluster = holding(30_000, "0.6.0");
+    let mut cluster = holding(30_000);
     let estimate =
         |cluster: &Cluster| cluster.members[&1].0.source_usage().values().next().map(|usage| usage.records);
     let counted = estimate(&cluster).expect("an estimate");

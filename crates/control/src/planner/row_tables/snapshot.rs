@@ -19,8 +19,8 @@ pub struct Snapshot {
     pub members: Vec<(u32, IpAddr, bool)>,
     /// The ranked members: id, weight, site number and boot number.
     pub ranked: Vec<(u32, u32, u32, u64)>,
-    /// The membership view's digest. Only version 0.1 uses it, if it resumes from this snapshot.
-    pub view_digest: u64,
+    /// Unused. It keeps the place of a field in the checkpoints that 0.9 has pinned.
+    pub reserved: u64,
 }
 
 impl Rows {
@@ -47,7 +47,7 @@ impl Rows {
                     (member.id.0, member.weight, member.site, boot)
                 })
                 .collect(),
-            view_digest: self.view_digest,
+            reserved: 0,
         })
     }
 
@@ -68,15 +68,11 @@ impl Rows {
                 id: MemberId(id),
                 address,
                 liveness: if in_view { Liveness::Alive } else { Liveness::Down },
-                // The next membership view has the member's site and release.
+                // The next membership view has the member's site.
                 is_remote: false,
-                accepts_offloads: false,
             })
             .collect();
-        // The members' versions are unknown until the next view.
-        self.has_legacy = true;
         self.boots = snapshot.ranked.iter().map(|&(id, _, _, boot)| (MemberId(id), boot)).collect();
-        self.view_digest = snapshot.view_digest;
         self.current = self.rank(Arc::new(table));
         self.rows = self.current.to_rows(|id| self.slot_of(id));
         self.past = PastTables::default();

@@ -87,11 +87,6 @@ pub(super) fn hand_off_stage<H: Hook>(ctx: &H) -> u32 {
         work.why = punt::NO_NEXT_HOP;
         return tail_call(ctx, counters, stage::PUNT);
     }
-    // A NIC would segment the packet and complete its checksum, but a veth delivers it as it is.
-    if H::IS_SKB && member.accepts_offloads == 0 && is_offloaded(ctx, &work.packet) {
-        work.why = punt::OFFLOADED;
-        return tail_call(ctx, counters, stage::PUNT);
-    }
     let mut geneve = HandOffHeader::new(to.hops, to.meta, header.cookies[0])
         .with_wire_version(to.wire_version)
         .with_rows(to.rows);
@@ -240,13 +235,6 @@ pub(super) fn is_translatable<H: Hook>(frame: &PacketFrame<'_, H>, packet: &Pack
         return matches!(packet.kind, PacketKind::LaterFragment);
     }
     H::IS_SKB || has_complete_checksum(frame, packet, words)
-}
-
-/// Returns true if the packet is merged, or its checksum may be partial.
-#[inline(always)]
-fn is_offloaded<H: Hook>(ctx: &H, packet: &Packet) -> bool {
-    ctx.segment_size() != 0
-        || has_transport_header(packet) && !has_complete_checksum(&ctx.frame(), packet, in_map(&packet.key))
 }
 
 #[inline(always)]

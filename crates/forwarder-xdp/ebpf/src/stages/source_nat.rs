@@ -15,7 +15,7 @@ use super::nat_reply::{egress, find_route, punt, send};
 use super::reply::copy;
 use super::send::{backend, is_translatable};
 use super::{counters, header, tail_call, work};
-use crate::abi::{FOLLOWS_SERVERS, Header, LOOPBACK, picks_key, punt, stage};
+use crate::abi::{Header, LOOPBACK, picks_key, punt, stage};
 use crate::decision_tables::View;
 use crate::flow_keys::in_map;
 use crate::hook::Hook;
@@ -145,11 +145,6 @@ pub(super) fn source_of(header: &'static Header, work: &Work) -> Option<Endpoint
 }
 
 impl SourceTables for View<'_, false> {
-    #[inline(always)]
-    fn follows_servers(&self) -> bool {
-        self.header.flags & FOLLOWS_SERVERS != 0
-    }
-
     #[inline(always)]
     fn cookie(&self) -> u64 {
         self.header.cookies[0]

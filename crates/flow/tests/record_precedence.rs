@@ -5,9 +5,7 @@ use core::cmp::Ordering;
 use core::net::IpAddr;
 
 use phalanx_flow::key::{TCP, UDP};
-use phalanx_flow::{
-    BackendId, BackendIndex, FlowEntry, FlowFlags, FlowKey, FlowState, Method, Record, TIMESTAMP_MS_BITS,
-};
+use phalanx_flow::{BackendId, FlowFlags, FlowKey, FlowState, Method, Record};
 
 const STATES: [FlowState; 4] =
     [FlowState::HalfOpen, FlowState::Established, FlowState::Closing, FlowState::Reset];
@@ -147,21 +145,5 @@ fn guess_replaces_an_earlier_connection_that_has_ended() {
         // UDP flows have no end.
         let datagram = |recovered, created_at| record(UDP, recovered, state, created_at, 0, 5);
         assert_eq!(order(&datagram(true, 20), &datagram(false, 10)), Ordering::Less);
-    }
-}
-
-/// The record as a flow table entry.
-fn entry(record: &Record) -> FlowEntry {
-    FlowEntry {
-        created_at: record.created_at,
-        last_seen_ms: 0,
-        last_reported_ms: 0,
-        last_passed_ms: 0,
-        update: record.update,
-        backend: BackendIndex(0),
-        state: record.state as u8,
-        flags: record.flags,
-        token: 0,
-        requester: phalanx_flow::MemberId(0),
     }
 }

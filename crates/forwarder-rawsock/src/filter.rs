@@ -202,8 +202,8 @@ impl Selection {
         self.program(vips, [EXACT; 2], tests, Verdicts { hit: TC_DROP, miss: TC_NEXT })
     }
 
-    /// Whether `program` is the drop filter of the member with this hand-off address. Releases 0.1 and 0.2 have the
-    /// same test for hand-offs, with other jump offsets.
+    /// Whether `program` is the drop filter of the member with this hand-off address. The jump offsets of its test for
+    /// hand-offs are not compared.
     fn hands_off_to(hand_off: (IpAddr, u16), program: &[BpfInstruction]) -> bool {
         let test = hand_off_test(hand_off, Verdicts { hit: TC_DROP, miss: TC_NEXT });
         // The two verdicts at its end depend on the rest of the program.

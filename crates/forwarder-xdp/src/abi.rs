@@ -34,8 +34,7 @@ pub const PLANS: u32 = 2;
 pub const MAX_MEMBERS: u32 = 1024;
 /// The maximum number of backends that forwarding plans and flows refer to. A hash slot has 15 bits for the index.
 pub const MAX_BACKENDS: u32 = NO_BACKEND as u32;
-/// The number of one forwarding plan's backends that are adjacent in `BACKENDS`. Releases 0.1 and 0.2 have only one
-/// such run for each plan, so their map is a prefix of this one.
+/// The number of one forwarding plan's backends that are adjacent in `BACKENDS`.
 pub const BACKEND_RUN: u32 = 8192;
 /// The number of entries in the maps that [`backend_key`] indexes.
 pub const BACKEND_KEYS: u32 = PLANS * MAX_BACKENDS.next_multiple_of(BACKEND_RUN);
@@ -138,7 +137,7 @@ pub struct Header {
     /// addresses.
     pub macs: [u64; MAX_MACS],
     /// The wall-clock time at which the program's clock was 0, in milliseconds. Creation timestamps are derived from
-    /// it. Version 0.1 stores an unused value here.
+    /// it.
     pub wall_ms: u64,
     /// The cookies accepted in hand-offs. Outgoing hand-offs carry the first.
     pub cookies: [u64; 2],
@@ -295,8 +294,7 @@ pub struct ServiceKey {
 
 const _: () = assert!(size_of::<ServiceKey>() == 20);
 
-/// A service's settings: the value of `SERVICES` and `PORT_RANGES`. Releases 0.1 and 0.2 leave `affinity`,
-/// `filters_sources` and `port_be` zero.
+/// A service's settings: the value of `SERVICES` and `PORT_RANGES`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct ServiceValue {
@@ -311,17 +309,17 @@ pub struct ServiceValue {
     pub linger_ms: u32,
     /// The service's position in the forwarding plan. Under the key of a source address: the size of its pool.
     pub index: u32,
-    /// [`REPLICATES_SYN`], [`HAS_PICKS`] and [`HAS_SOURCE`]. Releases before 0.5 take any bit for the first, which is harmless.
+    /// [`REPLICATES_SYN`], [`HAS_PICKS`] and [`HAS_SOURCE`].
     pub syn_flags: u8,
     /// An `Affinity` as a number.
     pub affinity: u8,
     /// 1 if `SOURCES` decides which clients are allowed.
     pub filters_sources: u8,
-    /// 1 if new flows are refused while the service has no backend. Releases before 0.4 write 0.
+    /// 1 if new flows are refused while the service has no backend.
     pub refuses: u8,
     /// 1 if the service has backends in `FAILED`, whose flows must be reset or moved.
     pub resets: u8,
-    /// 1 if the service keeps no records. Releases before 0.4 write 0.
+    /// 1 if the service keeps no records.
     pub is_stateless: u8,
     /// The port of the service's [`ServiceKey`].
     pub port_be: [u8; 2],
@@ -418,8 +416,7 @@ pub struct FailedKey {
 }
 
 impl FailedKey {
-    /// A bit of `plan`. It is in the key, because the programs of versions before 0.5 evict the flows of every backend
-    /// that they find.
+    /// A bit of `plan`.
     pub const CLOSED: u32 = 2;
 }
 

@@ -267,10 +267,6 @@ impl Attachments {
         if let Some(obstacle) = self.veth_obstacle(interface) {
             return Ok(Err(obstacle.to_owned()));
         }
-        // The kernel allows no native program beside a generic one, and detaching that first would leave a gap.
-        if previous.is_some() && attached_program::is_generic(*index) {
-            return Ok(Err("the previous daemon used generic XDP".to_owned()));
-        }
         let program = programs.entry(Hook::Xdp)?;
         if let Some(link) = reuse(previous, &program, Hook::Xdp, interface) {
             return Ok(Ok(link));

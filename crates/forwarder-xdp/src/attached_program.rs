@@ -1,10 +1,10 @@
-//! Finds out which XDP program is attached to an interface, and in which mode.
+//! Finds out which XDP program is attached to an interface.
 
 use std::io;
 use std::time::{Duration, Instant};
 
 use aya::programs::loaded_programs;
-use phalanx_netlink::{Netlink, XdpProgram};
+use phalanx_netlink::Netlink;
 
 use crate::abi::ENTRY;
 
@@ -31,18 +31,8 @@ fn name(id: u32) -> Option<String> {
 }
 
 /// Returns the id of the XDP program that is attached to an interface of the calling thread's namespace, if there is
-/// one. The program need not belong to Phalanx.
+/// one. The program need not belong to Phalanx. An interface that no longer exists has no program.
 pub fn program_id(index: u32) -> io::Result<Option<u32>> {
-    Ok(query(index)?.map(|program| program.id))
-}
-
-/// Returns true if an interface has a program in generic mode, which releases before 0.6 use.
-pub(crate) fn is_generic(index: u32) -> bool {
-    query(index).is_ok_and(|program| program.is_some_and(|program| program.is_generic))
-}
-
-/// Queries rtnetlink. An interface that no longer exists has no program.
-fn query(index: u32) -> io::Result<Option<XdpProgram>> {
     match Netlink::open().and_then(|mut netlink| netlink.xdp_program(index)) {
         Err(error) if error.is_not_found() => Ok(None),
         result => result.map_err(io::Error::other),

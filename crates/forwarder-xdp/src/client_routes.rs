@@ -44,8 +44,8 @@ pub(crate) struct ClientRoutes {
     netlink: Netlink,
     map: Map<Prefix, ClientRoute>,
     written: HashMirror<Prefix, ClientRoute>,
-    /// `INTERFACE_MACS`, which the object of release 0.6 lacks.
-    macs: Option<Map<u32, u64>>,
+    /// `INTERFACE_MACS`.
+    macs: Map<u32, u64>,
     written_macs: HashMirror<u32, u64>,
     /// When each IP version last had too many routes.
     too_many_at: HashMap<u8, Instant>,
@@ -56,19 +56,17 @@ pub(crate) struct ClientRoutes {
 }
 
 impl ClientRoutes {
-    /// Returns `None` if the object has no tc programs.
-    pub(crate) fn open(ebpf: &Ebpf) -> io::Result<Option<Self>> {
-        let Some(map) = maps::optional(ebpf, "CLIENT_ROUTES")? else { return Ok(None) };
-        Ok(Some(Self {
+    pub(crate) fn open(ebpf: &Ebpf) -> io::Result<Self> {
+        Ok(Self {
             netlink: Netlink::open().map_err(io::Error::other)?,
-            map,
+            map: maps::open(ebpf, "CLIENT_ROUTES")?,
             written: HashMirror::default(),
-            macs: maps::optional(ebpf, "INTERFACE_MACS")?,
+            macs: maps::open(ebpf, "INTERFACE_MACS")?,
             written_macs: HashMirror::default(),
             too_many_at: HashMap::new(),
             unrouted: BTreeSet::new(),
             bridge_sysctls: bridge_sysctls(),
-        }))
+        })
     }
 
     /// Returns true if `br_netfilter` was loaded or switched since the last update. No event reports that.
@@ -104,13 +102,12 @@ impl ClientRoutes {
     }
 
     fn write_macs(&mut self, interfaces: &[String]) -> io::Result<()> {
-        let Some(map) = &self.macs else { return Ok(()) };
         let macs = interfaces.iter().filter_map(|name| {
             let link = self.netlink.link(name).ok()?;
             let [a, b, c, d, e, f] = link.mac?.0;
             Some((link.index, u64::from_le_bytes([a, b, c, d, e, f, 0, 0])))
         });
-        self.written_macs.write(map, &macs.take(MAX_INTERFACE_MACS as usize).collect())
+        self.written_macs.write(&self.macs, &macs.take(MAX_INTERFACE_MACS as usize).collect())
     }
 
     /// Returns the addresses of `interfaces` that have one of the IP `versions`. It leaves IPv4 to the daemon if the

@@ -322,8 +322,7 @@ impl FlowTable for XdpForwarder {
         let (names, now_ms) = (read(&self.names), now_ms());
         let mut walk = Walk::at(cursor.position);
         let has_more = table.next_batch(&mut walk, &mut |key, entry| {
-            if let Some(record) = self.record(&names, key, entry, now_ms)
-            {
+            if let Some(record) = self.record(&names, key, entry, now_ms) {
                 visitor(&record);
             }
         });

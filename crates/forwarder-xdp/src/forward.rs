@@ -123,7 +123,7 @@ impl Forwarder for XdpForwarder {
                 lock(&self.bypass).note(Instant::now(), rivals.join(", "));
             }
         }
-        if self.client_routes.as_ref().is_some_and(|routes| lock(routes).has_bridge_netfilter_changed()) {
+        if lock(&self.client_routes).has_bridge_netfilter_changed() {
             self.follow_routes();
         }
         Vec::new()
@@ -134,9 +134,7 @@ impl Forwarder for XdpForwarder {
     }
 
     fn follow_routes(&self) {
-        if let Some(routes) = &self.client_routes
-            && let Err(error) = lock(routes).update(&self.engine.plan().plan, &self.interfaces)
-        {
+        if let Err(error) = lock(&self.client_routes).update(&self.engine.plan().plan, &self.interfaces) {
             tracing::debug!(%error, "cannot copy the host's routes; the previous ones stay in force");
         }
     }
@@ -154,8 +152,7 @@ impl Forwarder for XdpForwarder {
         let egresses = lock(&self.egresses).clone();
         let next_hops = self.engine.next_hops();
         let has_routes = |interface: &str, version| {
-            egresses.hook(interface) == Some(Hook::Tc)
-                && self.client_routes.as_ref().is_some_and(|routes| lock(routes).are_routed(version))
+            egresses.hook(interface) == Some(Hook::Tc) && lock(&self.client_routes).are_routed(version)
         };
         let plan = self.engine.plan();
         let mut slow = nat_replies::slow_interfaces(&plan.plan, &next_hops, &lock(&self.links), has_routes);
@@ -167,10 +164,9 @@ impl Forwarder for XdpForwarder {
 
     /// Only the tc hook looks at a frame's source.
     fn set_peer_macs(&self, peer_macs: &[[u8; 6]], remote_vips: &[IpAddr]) -> bool {
-        let Some(map) = &self.peer_macs else { return peer_macs.is_empty() };
         // A restarted daemon does not know all members' addresses yet.
         let only_add = now_ms() < self.adopted_hops.until_ms;
-        if let Err(error) = lock(map).write(peer_macs, remote_vips, only_add) {
+        if let Err(error) = lock(&self.peer_macs).write(peer_macs, remote_vips, only_add) {
             tracing::debug!(%error, "cannot write the members' MAC addresses");
             return peer_macs.is_empty();
         }
@@ -288,7 +284,7 @@ impl Forwarder for XdpForwarder {
     }
 
     fn repeat_syn(&self, key: &FlowKey, sequence: u32) -> bool {
-        let Some(Ok(Some(words))) = self.maps.syns.as_ref().map(|syns| syns.get(key)) else { return false };
+        let Ok(Some(words)) = self.maps.syns.get(key) else { return false };
         rewrite::syn_in_copy(words.map(u64::to_ne_bytes).as_flattened(), sequence)
             .is_some_and(|syn| self.reinjector.as_from_client(&syn, key.family).is_ok())
     }

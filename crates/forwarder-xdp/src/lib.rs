@@ -40,7 +40,6 @@ mod kernel_features;
 mod load_error;
 mod map_syscalls;
 mod maps;
-mod migration;
 mod mirror;
 mod nat_replies;
 pub mod object;
@@ -155,9 +154,8 @@ pub struct XdpForwarder {
     egresses: Mutex<Egresses>,
     bypass: Arc<Mutex<BypassWatch>>,
     hook: Hook,
-    /// These two are `None` if the object has no tc programs.
-    peer_macs: Option<Mutex<PeerMacs>>,
-    client_routes: Option<Mutex<ClientRoutes>>,
+    peer_macs: Mutex<PeerMacs>,
+    client_routes: Mutex<ClientRoutes>,
     interfaces: Vec<String>,
     frames: Arc<FrameSender>,
     to_clients: Mutex<RoutedSender>,
@@ -266,11 +264,9 @@ impl XdpForwarder {
         let maps = Maps::open(ebpf, seed).map_err(unopened)?;
         let peer_macs = PeerMacs::open(ebpf).map_err(unopened)?;
         let mut client_routes = ClientRoutes::open(ebpf).map_err(unopened)?;
-        if let Some(routes) = &mut client_routes {
-            routes
-                .update(&engine.plan().plan, &config.interfaces)
-                .map_err(|error| StartError::system("copy the host's routes", error))?;
-        }
+        client_routes
+            .update(&engine.plan().plan, &config.interfaces)
+            .map_err(|error| StartError::system("copy the host's routes", error))?;
         let checkpoint = match &config.pins {
             Some(pins) => Some(
                 checkpoint::Checkpoint::open(&pins::tables(pins))
@@ -320,8 +316,7 @@ impl XdpForwarder {
             maps::ring(ebpf, name).map_err(|error| StartError::system("open the punt ring buffers", error))
         };
         let rings = [punts("PUNTS")?, punts("LARGE_PUNTS")?];
-        // The object of an earlier release has none.
-        let wake_ups = maps::ring(ebpf, "WAKE_UPS").ok();
+        let wake_ups = punts("WAKE_UPS")?;
         let (address, port) = (config.data_address, engine.plan().plan.handoff.port);
         let hand_offs = tunnel_socket(address, port).map_err(|source| StartError::DataAddress {
             address,
@@ -381,8 +376,8 @@ impl XdpForwarder {
             bypass,
             was_attached,
             hook: config.hook,
-            peer_macs: peer_macs.map(Mutex::new),
-            client_routes: client_routes.map(Mutex::new),
+            peer_macs: Mutex::new(peer_macs),
+            client_routes: Mutex::new(client_routes),
             interfaces: config.interfaces.clone(),
             frames,
             to_clients,

@@ -26,8 +26,7 @@ const OBJ_PIN: libc::c_int = 6;
 const OBJ_GET: libc::c_int = 7;
 const MAP_BY_ID: libc::c_int = 14;
 const OBJ_INFO: libc::c_int = 15;
-/// `BPF_MAP_TYPE_HASH` and `BPF_MAP_TYPE_ARRAY`.
-pub(crate) const HASH: u32 = 1;
+/// `BPF_MAP_TYPE_ARRAY`.
 pub(crate) const ARRAY: u32 = 2;
 /// `BPF_MAP_TYPE_PERCPU_ARRAY`.
 pub(crate) const PER_CPU_ARRAY: u32 = 6;
@@ -243,7 +242,7 @@ impl<K: Plain, V: Plain> Map<K, V> {
         Self { fd, types: PhantomData }
     }
 
-    /// Creates an empty map of type [`HASH`], [`ARRAY`] or [`PER_CPU_ARRAY`]. The kernel keeps 15 bytes of `name`.
+    /// Creates an empty map of type [`ARRAY`] or [`PER_CPU_ARRAY`]. The kernel keeps 15 bytes of `name`.
     pub(crate) fn create(kind: u32, name: &str, entries: u32, flags: u32) -> io::Result<Self> {
         #[repr(C)]
         struct CreateAttr {

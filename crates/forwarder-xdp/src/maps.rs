@@ -23,13 +23,12 @@ use crate::traffic_stats::TrafficStats;
 use crate::tuple_filter::TupleFilter;
 use crate::wake_ups::WakeUps;
 
-/// The maps in [`PINNED_MAPS`] that can be recreated without discarding the others.
+/// The map in [`PINNED_MAPS`] that can be recreated without discarding the others.
 pub(crate) const CACHE: &str = "CACHE";
-pub(crate) const COUNTERS: &str = "COUNTERS";
 
 /// The pinned maps, which a restarted daemon adopts. The other maps belong to one load. For example, the layout of
 /// `WORK` depends on the programs, and the backends' short names are derived from `BACKENDS`.
-pub(crate) const PINNED_MAPS: [&str; 19] = [
+pub(crate) const PINNED_MAPS: [&str; 28] = [
     "ACTIVE",
     "LEASE",
     "HEADERS",
@@ -48,12 +47,7 @@ pub(crate) const PINNED_MAPS: [&str; 19] = [
     "FRAGMENTS",
     "EVENTS",
     "PUNTS",
-    COUNTERS,
-];
-
-/// The pinned maps that earlier releases lack. They start empty then, and no forwarding plan of such a release refers to
-/// them.
-pub(crate) const ADDED_MAPS: [&str; 9] = [
+    "COUNTERS",
     "EXTENSIONS",
     "PORT_RANGES",
     "SOURCES",
@@ -65,18 +59,12 @@ pub(crate) const ADDED_MAPS: [&str; 9] = [
     "PEER_MACS",
 ];
 
-/// Opens a map that the object of an earlier release lacks.
-pub(crate) fn optional<K: Plain, V: Plain>(ebpf: &Ebpf, name: &str) -> io::Result<Option<Map<K, V>>> {
-    ebpf.map(name).map(|map| Map::new(data(map)?)).transpose()
+/// Opens one of the object's maps.
+pub(crate) fn open<K: Plain, V: Plain>(ebpf: &Ebpf, name: &str) -> io::Result<Map<K, V>> {
+    Map::new(data(ebpf.map(name).ok_or_else(|| missing(name))?)?)
 }
 
-/// Returns the names of all pinned maps.
-pub(crate) fn pinned_maps() -> impl Iterator<Item = &'static str> {
-    PINNED_MAPS.into_iter().chain(ADDED_MAPS)
-}
-
-// The sizes in layout 7 that are not asserted beside their types. If one changes, the maps of earlier releases cannot
-// be opened.
+// The sizes that are not asserted beside their types. A change of one needs a new `abi::VERSION`.
 const _: () = {
     assert!(size_of::<CpuCounters>() == 344 && size_of::<ServiceValue>() == 28 && size_of::<Ports>() == 16);
     assert!(size_of::<FailedKey>() == 12 && size_of::<MemberKey>() == 8 && size_of::<Row>() == 8);
@@ -107,8 +95,7 @@ pub(crate) struct Maps {
     pub(crate) picks: Map<u32, Picks>,
     pub(crate) source_pools: Map<u32, SourcePool>,
     pub(crate) source_index: Map<SourceKey, FlowKey>,
-    /// `None` if the object is that of an earlier release.
-    pub(crate) syns: Option<Map<FlowKey, SynCopy>>,
+    pub(crate) syns: Map<FlowKey, SynCopy>,
     pub(crate) rows: Map<u32, Row>,
     flows4: Flows<Map<Key4, FlowEntry>>,
     flows6: Flows<Map<FlowKey, FlowEntry>>,
@@ -171,7 +158,7 @@ impl Maps {
             picks: Map::new(map("PICKS")?)?,
             source_pools: Map::new(map("SOURCE_POOLS")?)?,
             source_index: Map::new(map("SOURCE_INDEX")?)?,
-            syns: optional(ebpf, "SYNS")?,
+            syns: Map::new(map("SYNS")?)?,
             rows: Map::new(map("ROW_TABLE")?)?,
             flows4: Flows::new(Map::new(map("FLOWS4")?)?, &writes, written::FLOWS4),
             flows6: Flows::new(Map::new(map("FLOWS6")?)?, &writes, written::FLOWS6),

@@ -12,7 +12,7 @@ use phalanx_forwarder::engine::TableLimits;
 use crate::abi::BLOCK_WORDS;
 use crate::half_open_set::SET_FLOWS;
 use crate::load_error::{chain, is_permission};
-use crate::maps::pinned_maps;
+use crate::maps::PINNED_MAPS;
 use crate::programs::{Hook, Programs};
 use crate::{Config, StartError, kernel_features, pins, slot_table, traffic_stats, tuple_filter};
 
@@ -153,7 +153,7 @@ pub(crate) fn load(
     loader.map_max_entries("TALLIES", stats_counters.min(traffic_stats::max_row_counters(cpus)));
     loader.map_max_entries("PAIRS", traffic_stats::max_pairs(cpus));
     if let Some(directory) = &directory {
-        for name in pinned_maps() {
+        for name in PINNED_MAPS {
             loader.map_pin_path(name, directory.join(name));
         }
     }

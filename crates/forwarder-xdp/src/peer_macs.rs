@@ -17,21 +17,19 @@ use crate::mirror::HashMirror;
 pub(crate) struct PeerMacs {
     map: Map<u64, u32>,
     written: HashMirror<u64, u32>,
-    /// `None` with the object of release 0.6.
-    remote_vips: Option<Map<[u64; 2], u32>>,
+    remote_vips: Map<[u64; 2], u32>,
     written_vips: HashMirror<[u64; 2], u32>,
 }
 
 impl PeerMacs {
-    /// Returns `None` if the object has no tc programs.
-    pub(crate) fn open(ebpf: &Ebpf) -> io::Result<Option<Self>> {
-        let Some(map) = maps::optional(ebpf, "PEER_MACS")? else { return Ok(None) };
+    pub(crate) fn open(ebpf: &Ebpf) -> io::Result<Self> {
+        let map = maps::open(ebpf, "PEER_MACS")?;
         let mut written = HashMirror::default();
         for mac in map.keys()? {
             written.adopt(mac, 1);
         }
-        let remote_vips = maps::optional(ebpf, "REMOTE_VIPS")?;
-        Ok(Some(Self { map, written, remote_vips, written_vips: HashMirror::default() }))
+        let remote_vips = maps::open(ebpf, "REMOTE_VIPS")?;
+        Ok(Self { map, written, remote_vips, written_vips: HashMirror::default() })
     }
 
     /// Replaces the addresses. With `only_add`, the previous MAC addresses stay.
@@ -42,12 +40,13 @@ impl PeerMacs {
         only_add: bool,
     ) -> io::Result<()> {
         // If the last local backend has just gone, the MAC addresses that stay still need their exceptions.
-        if let Some(map) = self.remote_vips.as_ref().filter(|_| !only_add || !macs.is_empty()) {
+        if !only_add || !macs.is_empty() {
             let halves = |vip: &IpAddr| {
                 let (address, _) = octets(*vip);
                 std::array::from_fn(|half| u64::from_ne_bytes(address.as_chunks().0[half]))
             };
-            self.written_vips.write(map, &remote_vips.iter().map(|vip| (halves(vip), 1)).collect())?;
+            self.written_vips
+                .write(&self.remote_vips, &remote_vips.iter().map(|vip| (halves(vip), 1)).collect())?;
         }
         let words = macs.iter().map(|&[a, b, c, d, e, f]| u64::from_le_bytes([a, b, c, d, e, f, 0, 0]));
         let kept = self.written.keys().copied().filter(|_| only_add);

@@ -19,14 +19,10 @@ use aya::maps::{MapData, MapInfo};
 use aya::programs::ProgramInfo;
 use rustix::fs::{FlockOperation, FsWord, flock, statfs};
 
-use crate::abi::{CpuCounters, VERSION};
+use crate::abi::VERSION;
 use crate::bpf_link::Link;
-use crate::maps::{CACHE, COUNTERS, PINNED_MAPS, pinned_maps};
-use crate::migration::{WIDE_SLOT_TABLE, migrate};
+use crate::maps::{CACHE, PINNED_MAPS};
 use crate::{Hook, StartError, checkpoint, map_syscalls, slot_table, tc_filter};
-
-/// The map of services, which has 1,024 entries in releases 0.1 and 0.2.
-const SERVICES: &str = "SERVICES";
 
 /// The beginnings of the names of attachments.
 const LINK: &str = "link-";
@@ -153,28 +149,21 @@ pub(crate) fn prepare(directory: &Path, sizes: &[(&str, u32)]) -> Result<bool, S
     std::fs::create_dir_all(directory).map_err(failed)?;
     let wanted = |name: &str| sizes.iter().find(|(sized, _)| *sized == name).map(|(_, size)| *size);
     let fits = |name: &str| {
-        // These two can be enlarged: the services later in this function, and the slots when the first forwarding plan
-        // is installed.
-        let any_size = [SERVICES, slot_table::NAME].contains(&name);
-        let wide = || max_entries(&directory.join(WIDE_SLOT_TABLE)).filter(|_| name == slot_table::NAME);
+        // The slot table is enlarged when the first forwarding plan is installed.
+        let any_size = name == slot_table::NAME;
         max_entries(&directory.join(name))
-            .or_else(wide)
             .is_some_and(|entries| any_size || wanted(name).is_none_or(|wanted| entries == wanted))
     };
-    if PINNED_MAPS.iter().filter(|name| ![CACHE, COUNTERS].contains(name)).all(|name| fits(name)) {
+    if PINNED_MAPS.iter().filter(|name| **name != CACHE).all(|name| fits(name)) {
         if !fits(CACHE) {
             // Losing the flow cache is harmless.
             let _ = std::fs::remove_file(directory.join(CACHE));
         }
-        let counters = directory.join(COUNTERS);
-        if info(&counters).is_some_and(|info| info.value_size() as usize != size_of::<CpuCounters>()) {
-            std::fs::remove_file(counters).map_err(failed)?;
-        }
-        migrate(directory, wanted(SERVICES).unwrap_or(0)).map_err(failed)?;
         return Ok(true);
     }
-    let left: Vec<&str> = pinned_maps()
-        .chain([checkpoint::NAME, WIDE_SLOT_TABLE])
+    let left: Vec<&str> = PINNED_MAPS
+        .into_iter()
+        .chain([checkpoint::NAME])
         .filter(|name| directory.join(name).exists())
         .collect();
     if !left.is_empty() {

@@ -50,7 +50,7 @@ pub(crate) struct Worker {
     /// `PUNTS` and `LARGE_PUNTS`.
     pub(crate) rings: [RingBuf<MapData>; 2],
     /// The ring of [`crate::wake_ups`], which this thread passes on.
-    pub(crate) wake_ups: Option<RingBuf<MapData>>,
+    pub(crate) wake_ups: RingBuf<MapData>,
     /// Receives the hand-offs that the kernel reassembled from fragments.
     pub(crate) hand_offs: UdpSocket,
     pub(crate) bypass: Arc<Mutex<BypassWatch>>,
@@ -94,7 +94,7 @@ impl Worker {
         let mut datagram = vec![0; usize::from(u16::MAX)];
         loop {
             let idle = handler.packets.is_empty() && handler.fragments.waiting().next().is_none();
-            let woken = wake_ups.as_ref().map_or(stop.as_fd(), |ring| ring.as_fd());
+            let woken = wake_ups.as_fd();
             let sources = [rings[0].as_fd(), rings[1].as_fd(), woken, hand_offs.as_fd(), stop.as_fd()];
             let mut ready = sources.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
             let _ = poll(&mut ready, (!idle).then_some(&BUSY_WAIT));
@@ -102,7 +102,7 @@ impl Worker {
             if !stopped.revents().is_empty() {
                 return;
             }
-            while wake_ups.as_mut().is_some_and(|ring| ring.next().is_some()) {
+            while wake_ups.next().is_some() {
                 handler.maps.wake_ups.wake();
             }
             for ring in &mut rings {

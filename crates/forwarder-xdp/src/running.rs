@@ -9,8 +9,7 @@ use aya::maps::MapData;
 use phalanx_forwarder::InterfaceFault;
 
 use crate::attach::Attachments;
-use crate::maps::pinned_maps;
-use crate::migration::WIDE_SLOT_TABLE;
+use crate::maps::PINNED_MAPS;
 use crate::object::Loaded;
 use crate::pins::{self, Lock, info, pinned_links, tables};
 use crate::programs::{Programs, Stage};
@@ -124,22 +123,16 @@ pub(crate) fn attach(
     let mut pins = None;
     if let Some((directory, loader)) = config.pins.as_ref().zip(loader) {
         let failed = |path: PathBuf| move |source| StartError::Pin { path, source };
-        // The object of an earlier release lacks some maps.
-        let has_map = |name: &&str| programs.ebpf.map(name).is_some();
-        let mut maps: Vec<PathBuf> = pinned_maps()
-            .filter(has_map)
+        let mut maps: Vec<PathBuf> = PINNED_MAPS
+            .into_iter()
             .chain([checkpoint::NAME])
             .map(|name| tables(directory).join(name))
             .collect();
         // The old tail call tables can be replaced only now, because the previous programs were still using them.
-        for hook in Hook::ALL.into_iter().filter(|hook| has_map(&hook.table())) {
+        for hook in Hook::ALL {
             let path = pins::stages(directory, hook);
             std::fs::rename(pins::new_stages(directory, hook), &path).map_err(failed(path.clone()))?;
             maps.push(path);
-        }
-        let wide = tables(directory).join(WIDE_SLOT_TABLE);
-        if wide.exists() {
-            std::fs::remove_file(&wide).map_err(failed(wide))?;
         }
         // Remove the maps of other layout versions, and the links of interfaces that are no longer configured.
         for entry in std::fs::read_dir(directory).map_err(failed(directory.clone()))?.flatten() {

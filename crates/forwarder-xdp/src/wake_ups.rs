@@ -16,21 +16,19 @@ use std::task::{Poll, Waker};
 use aya::Ebpf;
 use phalanx_forwarder::{Sleeper, WakeOn};
 
-use crate::lock;
 use crate::map_syscalls::Map;
-use crate::maps::optional;
+use crate::{lock, maps};
 
 /// The daemon's request for a wake-up.
 #[derive(Debug)]
 pub(crate) struct WakeUps {
-    /// `None` if the object is that of an earlier release.
-    wake_on: Option<Map<u32, u32>>,
+    wake_on: Map<u32, u32>,
     sleeper: Mutex<Sleeper>,
 }
 
 impl WakeUps {
     pub(crate) fn open(ebpf: &Ebpf) -> io::Result<Self> {
-        Ok(Self { wake_on: optional(ebpf, "WAKE_ON")?, sleeper: Mutex::default() })
+        Ok(Self { wake_on: maps::open(ebpf, "WAKE_ON")?, sleeper: Mutex::default() })
     }
 
     /// See [`phalanx_forwarder::Forwarder::poll_ready`]. `is_queued` tells whether such an event waits.
@@ -43,9 +41,7 @@ impl WakeUps {
             return Poll::Ready(());
         }
         sleeper.wait(on, waker);
-        if let Some(map) = &self.wake_on
-            && let Err(error) = map.put(&0, &on.mask())
-        {
+        if let Err(error) = self.wake_on.put(&0, &on.mask()) {
             tracing::debug!(%error, "cannot request a wake-up; events wait for the next poll");
         }
         // The program may have queued an event before it could see the request.

@@ -18,11 +18,11 @@ use phalanx_forwarder::engine::{CompiledPlan, wall_ms};
 use phalanx_forwarder::{InstallError, NextHop, NextHops, Plan, PlanService};
 
 use crate::abi::{
-    BY_DAEMON, Backend, BackendName, CACHE_FILL, CRC8_ROWS, FRONT, FailedKey, FrontService,
-    HAS_BLOCKS, HAS_NAT_REPLIES, HAS_PICKS, HAS_PORT_RANGES, HAS_SOURCE, HAS_SOURCE_POOLS, Header,
-    HeaderExtension, Hop, MAX_BACKENDS, MAX_MACS, MAX_MEMBERS, Member, MemberKey, NEW_SUSPECT, NO_BLOCK,
-    NamedKey, REMAPPED, REPLICATES_SYN, ROW_BLOCKS, ROWS, SETTLED, SITE_MASK_SHIFT, SITE_SHIFT, ServiceKey,
-    ServiceValue, backend_key, ecmp_key, front_index, picks_key,
+    BY_DAEMON, Backend, BackendName, CACHE_FILL, CRC8_ROWS, FRONT, FailedKey, FrontService, HAS_BLOCKS,
+    HAS_NAT_REPLIES, HAS_PICKS, HAS_PORT_RANGES, HAS_SOURCE, HAS_SOURCE_POOLS, Header, HeaderExtension, Hop,
+    MAX_BACKENDS, MAX_MACS, MAX_MEMBERS, Member, MemberKey, NEW_SUSPECT, NO_BLOCK, NamedKey, REMAPPED,
+    REPLICATES_SYN, ROW_BLOCKS, ROWS, SETTLED, SITE_MASK_SHIFT, SITE_SHIFT, ServiceKey, ServiceValue,
+    backend_key, ecmp_key, front_index, picks_key,
 };
 use crate::egresses::Egresses;
 use crate::failed_backends;

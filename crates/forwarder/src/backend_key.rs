@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// Identifies a backend within its service. It is written as `10.0.2.21`, `10.0.2.21:8080` or `[2001:db8::1]:8080`.
 ///
-/// A key without a port is serialized exactly like its address, which is what earlier releases send and store.
+/// A key without a port is serialized exactly like its address, which is the format of the wire and of stored data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BackendKey {
     /// The backend's address.

@@ -53,7 +53,7 @@ pub use error::Error;
 pub use ethernet_sender::FrameSender;
 pub use input_filter::filters_input;
 pub use kernel_version::{is_kernel_at_least, kernel_release};
-pub use link::{Link, Mac, Veth, XdpProgram};
+pub use link::{Link, Mac, Veth};
 pub use link_counters::received_packets;
 pub use link_settings::SourceValidation;
 pub use nat_exemptions::{Exemption, Exemptions, NatExemptions};

@@ -7,7 +7,7 @@ use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{
     BondMode, InfoBond, InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType,
-    LinkMessage, LinkXdp, XdpAttached,
+    LinkMessage, LinkXdp,
 };
 
 use crate::{Error, Netlink, Result};
@@ -60,15 +60,6 @@ pub struct Link {
     pub is_alb_bond: bool,
 }
 
-/// The XDP program that is attached to an interface.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct XdpProgram {
-    /// The program's id. If programs are attached in several modes, this is the first that the kernel reports.
-    pub id: u32,
-    /// The program runs in generic mode, and none is attached in another mode.
-    pub is_generic: bool,
-}
-
 /// The parameters of a veth pair to create.
 #[derive(Clone, Debug)]
 pub struct Veth<'a> {
@@ -115,8 +106,9 @@ impl Netlink {
         self.get_link(&format!("number {index}"), link_message(index))
     }
 
-    /// The XDP program that is attached to the interface with this index, if there is one.
-    pub fn xdp_program(&mut self, index: u32) -> Result<Option<XdpProgram>> {
+    /// The id of the XDP program that is attached to the interface with this index, if there is one. If programs are
+    /// attached in several modes, it is the first that the kernel reports.
+    pub fn xdp_program(&mut self, index: u32) -> Result<Option<u32>> {
         let replies = self.request(
             &|| format!("look up the XDP program of link {index}"),
             RouteNetlinkMessage::GetLink(link_message(index)),
@@ -325,21 +317,20 @@ fn veth_message(veth: &Veth<'_>) -> LinkMessage {
     message
 }
 
-fn xdp_program_of(message: RouteNetlinkMessage) -> Option<XdpProgram> {
+fn xdp_program_of(message: RouteNetlinkMessage) -> Option<u32> {
     let RouteNetlinkMessage::NewLink(message) = message else { return None };
     let xdp = message.attributes.into_iter().find_map(|attribute| match attribute {
         LinkAttribute::Xdp(xdp) => Some(xdp),
         _ => None,
     })?;
-    let id = xdp.iter().find_map(|attribute| match *attribute {
+    xdp.iter().find_map(|attribute| match *attribute {
         LinkXdp::ProgId(id) | LinkXdp::DrvProgId(id) | LinkXdp::SkbProgId(id) | LinkXdp::HwProgId(id)
             if id != 0 =>
         {
             Some(id)
         }
         _ => None,
-    })?;
-    Some(XdpProgram { id, is_generic: xdp.contains(&LinkXdp::Attached(XdpAttached::SocketBuffer)) })
+    })
 }
 
 fn link_of(message: RouteNetlinkMessage) -> Option<Link> {
@@ -389,6 +380,7 @@ fn link_of(message: RouteNetlinkMessage) -> Option<Link> {
 #[cfg(test)]
 mod tests {
     use netlink_packet_core::Emitable;
+    use netlink_packet_route::link::XdpAttached;
 
     use super::*;
 
@@ -400,11 +392,10 @@ mod tests {
                 .attributes
                 .push(LinkAttribute::Xdp(id.into_iter().chain([LinkXdp::Attached(mode)]).collect()));
             xdp_program_of(RouteNetlinkMessage::NewLink(message))
-                .map(|program| (program.id, program.is_generic))
         };
         assert_eq!(program(XdpAttached::None, None), None);
-        assert_eq!(program(XdpAttached::Driver, Some(LinkXdp::DrvProgId(7))), Some((7, false)));
-        assert_eq!(program(XdpAttached::SocketBuffer, Some(LinkXdp::SkbProgId(8))), Some((8, true)));
+        assert_eq!(program(XdpAttached::Driver, Some(LinkXdp::DrvProgId(7))), Some(7));
+        assert_eq!(program(XdpAttached::SocketBuffer, Some(LinkXdp::SkbProgId(8))), Some(8));
     }
 
     #[test]

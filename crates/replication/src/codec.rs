@@ -132,9 +132,7 @@ impl Item {
     /// The key of the item's flow.
     pub const fn key(&self) -> &FlowKey {
         match self {
-            Self::Associate { record, .. } | Self::CacheFill { record, .. } => {
-                &record.key
-            }
+            Self::Associate { record, .. } | Self::CacheFill { record, .. } => &record.key,
             Self::End { key, .. }
             | Self::Touch { key, .. }
             | Self::IdleQuery { key, .. }

@@ -438,14 +438,14 @@ fn tc_leaves_a_partial_checksum_to_the_receiver_of_a_hand_off() {
             checksum::pseudo_header(4, &key.source, &key.destination, key.protocol, packet.l4_length.into());
         let mut partial = complete.clone();
         partial[CHECKSUM..][..2].copy_from_slice(&checksum::fold(sum).to_be_bytes());
-            let world = world::World { row: vec![2, 3, 4], ..world::World::default() };
-            let plan = world.plan();
-            let limits = TableLimits { flows: 1024, half_open: 1024, cached: 1024 };
-            let mut harness = SharedHarness(Rc::new(Xdp::start(Hook::Tc, plan, limits, InputMethod::Live)));
-            harness.forwarder().set_next_hops(world.next_hops(harness.interface()));
-            harness.forwarder().renew_lease(Duration::from_secs(60));
-            let emitted = harness.exchange(std::slice::from_ref(&partial), 1);
-            let [Emitted::Frame(hand_off)] = &emitted[..] else { panic!("{emitted:?}") };
-            assert_eq!(hand_off[CHECKSUM + HAND_OFF..], partial[CHECKSUM..]);
+        let world = world::World { row: vec![2, 3, 4], ..world::World::default() };
+        let plan = world.plan();
+        let limits = TableLimits { flows: 1024, half_open: 1024, cached: 1024 };
+        let mut harness = SharedHarness(Rc::new(Xdp::start(Hook::Tc, plan, limits, InputMethod::Live)));
+        harness.forwarder().set_next_hops(world.next_hops(harness.interface()));
+        harness.forwarder().renew_lease(Duration::from_secs(60));
+        let emitted = harness.exchange(std::slice::from_ref(&partial), 1);
+        let [Emitted::Frame(hand_off)] = &emitted[..] else { panic!("{emitted:?}") };
+        assert_eq!(hand_off[CHECKSUM + HAND_OFF..], partial[CHECKSUM..]);
     });
 }

@@ -18,7 +18,6 @@ use std::time::{Duration, Instant};
 
 use phalanx_flow::{FlowFlags, MemberId, Record};
 use phalanx_forwarder::RowSet;
-use phalanx_membership::Release;
 use phalanx_replication::{Digests, FlowVersion, Ranking, RowDigest, TransferPlan, row_digests};
 
 use super::Control;

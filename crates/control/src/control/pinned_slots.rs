@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use phalanx_flow::key::TCP;
 use phalanx_flow::{BackendId, FlowFlags, FlowKey, MemberId, Record};
 use phalanx_forwarder::{Forwarder, ServiceKey};
-use phalanx_membership::{Release, View};
+use phalanx_membership::View;
 use phalanx_replication::Replicator;
 use phalanx_replication::codec::PinList;
 

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_flow::{FlowFlags, FlowKey, MemberId, Record};
 use phalanx_forwarder::RowSet;
-use phalanx_membership::{MemberState, MemberView, Release};
+use phalanx_membership::{MemberState, MemberView};
 use phalanx_replication::{FlowVersion, Ranking as _, TransferPlan, aged, row_digests};
 
 use super::Control;

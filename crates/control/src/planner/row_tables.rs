@@ -12,7 +12,7 @@ use phalanx_flow::member::Liveness;
 use phalanx_flow::row_table::{RankedMember, RankingError, RowTable};
 use phalanx_flow::{FlowKey, FlowSeed, MemberId, MemberSlot, Row};
 use phalanx_forwarder::PlanMember;
-use phalanx_membership::{MemberState, MemberView, Release, View};
+use phalanx_membership::{MemberState, MemberView, View};
 use phalanx_replication::{Ranking as _, Survivors};
 use siphasher::sip::SipHasher24;
 

@@ -628,6 +628,6 @@ impl Services {
 }
 
 /// How long the service's dormant records are kept. A UDP flow has no connection that could outlast its timeout.
-pub(super) const fn dormancy(service: &Service) -> Duration {
+pub(super) fn dormancy(service: &Service) -> Duration {
     if service.protocol == TCP { service.settings.dormant } else { Duration::ZERO }
 }

@@ -901,4 +901,3 @@ fn last_owner_is_a_sole_survivor_only_after_a_loss() {
         assert_eq!(planner.rows.has_sole_survivor(), expected, "{views:?}");
     }
 }
-

@@ -56,7 +56,7 @@ impl<T: Tables> Env<'_, T> {
         }
         // This is not the flow's row, so no owner or backup of the flow counts as visited.
         let (meta, wire_version) =
-            HandOffMeta { is_present: true, entry_site: site, row_site: site, ..HandOffMeta::EMPTY }.encode();
+            HandOffMeta { entry_site: site, row_site: site, ..HandOffMeta::EMPTY }.encode();
         let rows = row_names(&row, &self.tables.previous_row(number).unwrap_or(Row::EMPTY));
         Some(HandOff { meta, wire_version, rows, ..HandOff::new(collector, 1, None) })
     }

@@ -11,9 +11,7 @@ use crate::decide::{
 use crate::entry::{FlowEntry, FlowState, TIMESTAMP_MS_BITS, low, picked};
 use crate::member::{Liveness, MemberId};
 use crate::packet::{Fragment, Link, parse, tcp_flags, test_packets};
-use crate::{
-    BackendIndex, FlowEventKind, FlowFlags, FlowKey, FlowSeed, MemberSlot, Requester, Row,
-};
+use crate::{BackendIndex, FlowEventKind, FlowFlags, FlowKey, FlowSeed, MemberSlot, Requester, Row};
 
 mod differing_row_tables;
 mod failed_backends;

@@ -23,7 +23,7 @@ use phalanx_netlink::{
 };
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::{NatReplies, RET, Selection, TC_NEXT, ins};
+use super::{NatReplies, Selection};
 
 /// "PHLX" and the next number. Updates alternate between them, so that the new filter exists before the old one is
 /// deleted.
@@ -42,7 +42,7 @@ const STATIC_POD_OFFSET: u32 = 0x10;
 /// The most senders in one filter, which compares them one by one. It is the kernel's default limit of neighbours
 /// (`gc_thresh3`).
 const MAX_SENDERS: usize = 1024;
-/// The last priority that is tried. Version 0.1 put its filter there.
+/// The last priority that is tried.
 const LAST_PRIORITY: u16 = 0x5048;
 
 /// The handles of the chain that starts with `first`.
@@ -224,7 +224,7 @@ impl Ingress {
                 Ok(taken) => priority = taken,
                 Err(error) => {
                     for (priority, handle) in added {
-                        let _ = self.delete_filter(index, priority, handle);
+                        let _ = self.netlink.delete_bpf_filter(index, priority, handle);
                     }
                     return Err(error);
                 }
@@ -232,7 +232,7 @@ impl Ingress {
             added.push((priority, handle));
         }
         for old in previous.iter().filter(|old| !added.contains(&(old.priority, old.handle))) {
-            self.delete_filter(index, old.priority, old.handle)?;
+            self.netlink.delete_bpf_filter(index, old.priority, old.handle)?;
         }
         Ok(())
     }
@@ -248,19 +248,6 @@ impl Ingress {
             filter.priority += 1;
         }
         Ok(filter.priority)
-    }
-
-    fn delete_filter(&mut self, index: u32, priority: u16, handle: u32) -> Result<()> {
-        match self.netlink.delete_bpf_filter(index, priority, handle) {
-            // The kernel does not delete a filter that is too long for its notification (`tfilter_del_notify` in net/sched/cls_api.c),
-            // as those of earlier releases may be. It does replace one.
-            Err(error) if error.errno() == Some(libc::EINVAL) => {
-                let program = vec![ins(RET, 0, 0, TC_NEXT)];
-                self.netlink.replace_bpf_filter(&BpfFilter { index, priority, handle, program })?;
-                self.netlink.delete_bpf_filter(index, priority, handle)
-            }
-            result => result,
-        }
     }
 
     /// The filters of an interface in execution order, without the entries that represent a whole priority.
@@ -282,7 +269,7 @@ impl Ingress {
         };
         let found: Vec<Filter> = self.filters(index)?.into_iter().filter(mine).collect();
         for filter in found {
-            match self.delete_filter(index, filter.priority, filter.handle) {
+            match self.netlink.delete_bpf_filter(index, filter.priority, filter.handle) {
                 Err(error) if !error.is_not_found() => return Err(error),
                 _ => {}
             }

@@ -13,12 +13,11 @@ pub struct ReplySource {
     pub port_be: [u8; 2],
     /// The address family: 4 or 6.
     pub family: u8,
-    /// 1 if the service has direct clients. Release 0.3 leaves it zero.
+    /// 1 if the service has direct clients.
     pub has_direct_clients: u8,
 }
 
-/// The kinds of entries in `OWN_ADDRESSES`, as stored in [`Prefix::protocol`](super::Prefix::protocol). Release 0.3 has
-/// only the first.
+/// The kinds of entries in `OWN_ADDRESSES`, as stored in [`Prefix::protocol`](super::Prefix::protocol).
 pub mod exempt {
     /// An address of this host or of a member. A NAT backend's packets to it are not replies.
     pub const CLUSTER: u8 = 0;

@@ -91,8 +91,7 @@ pub struct PuntHeader {
     pub rows_or_bypassed: u32,
 }
 
-/// The length of a punted frame, and the payload of each segment if it is merged. They share a word, because `PUNTS`
-/// is pinned, and releases before 0.6 store only the length there.
+/// The length of a punted frame, and the payload of each segment if it is merged. They share a word.
 #[derive(Clone, Copy, Debug)]
 #[repr(transparent)]
 pub struct Sizes(u32);

@@ -219,10 +219,7 @@ impl Fields {
             created_at: self.created_at,
             update: self.update,
             state: FlowState::from_u8(self.state).ok_or(CodecError::Unknown("flow state"))?,
-            flags: FlowFlags(
-                self.flags
-                    & (FlowFlags::RECOVERED | FlowFlags::DORMANT | FlowFlags::EVICTED),
-            ),
+            flags: FlowFlags(self.flags & (FlowFlags::RECOVERED | FlowFlags::DORMANT | FlowFlags::EVICTED)),
             idle_ms: self.idle_ms,
         })
     }

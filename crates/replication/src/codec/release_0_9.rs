@@ -25,7 +25,11 @@ fn records() -> Vec<Record> {
         with(2, Method::IpIp, FlowState::Closing, FlowFlags::EVICTED),
         with(3, Method::Nat, FlowState::Reset, 0),
         with(4, Method::Snat, FlowState::Established, FlowFlags::DORMANT),
-        Record { key: ipv6, backend: BackendId::new(ip("2001:db8:1::21"), Method::Gue, 6080), ..record(5, 1) },
+        Record {
+            key: ipv6,
+            backend: BackendId::new(ip("2001:db8:1::21"), Method::Gue, 6080),
+            ..record(5, 1)
+        },
     ]
 }
 

@@ -97,21 +97,14 @@ impl Replicator {
             }
             self.hold(flows, from, &records, indexes.drain(..), &mut refused);
             records.clear();
-            self.apply_item(flows, from, index, item, &mut refused);
+            self.apply_item(flows, from, item);
         }
         self.hold(flows, from, &records, indexes.drain(..), &mut refused);
         refused
     }
 
     /// Applies an item that is not a plain record for the flow table.
-    fn apply_item(
-        &mut self,
-        flows: &mut dyn Flows,
-        from: MemberId,
-        index: u16,
-        item: Item,
-        refused: &mut Refused,
-    ) {
+    fn apply_item(&mut self, flows: &mut dyn Flows, from: MemberId, item: Item) {
         match item {
             Item::Associate { record, .. } if record.created_at == 0 => self.counters.misplaced += 1,
             Item::Associate { record, cache } => {

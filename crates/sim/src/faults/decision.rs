@@ -98,7 +98,9 @@ pub(crate) fn decide_with_fault(
             decision
         }
         (Fault::ServersIgnored, _) => match rule(arrival) {
-            withheld if withheld.event == Some(FlowEventKind::Refused) => Decision { verdict: Verdict::ToClient, ..withheld },
+            withheld if withheld.event == Some(FlowEventKind::Refused) => {
+                Decision { verdict: Verdict::ToClient, ..withheld }
+            }
             decision => decision,
         },
         _ => rule(arrival),

@@ -403,10 +403,7 @@ fn stale_records(start: &mut Start<'_>) {
     )
     .expect("a hand-off");
     assert_eq!(header.meta >> 32, u64::from(backends()[1].short_name()));
-    assert_eq!(
-        (header.known(), header.bypassed().map(|member| member.0)),
-        (true, Some(1))
-    );
+    assert_eq!((header.known(), header.bypassed().map(|member| member.0)), (true, Some(1)));
     // An older version may have been on its way while this member handed a FIN off, so it leaves the flag.
     let older = Record { created_at: 50, ..record(flow, 1, FlowState::Established) };
     assert_eq!(harness.forwarder().upsert(&[older]), [Upserted::Stale]);

@@ -3,7 +3,6 @@
 mod cache;
 mod interfaces;
 mod many_backends;
-mod migration;
 mod nat;
 mod packets;
 mod promotion;

@@ -156,10 +156,7 @@ impl SynRetries {
         let Some(service) = context.planner.service_of(&record.key).map(|service| service.key()) else {
             return;
         };
-        if is_sole_owner
-            && is_current(context, record)
-            && self.try_next_backend(context, syn)
-        {
+        if is_sole_owner && is_current(context, record) && self.try_next_backend(context, syn) {
             self.counters.silent += 1;
             context.actions.push(Action::ReportSilence(service, record.backend));
         }

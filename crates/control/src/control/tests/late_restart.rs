@@ -37,17 +37,17 @@ fn transferred(cluster: &Cluster) -> usize {
 
 #[test]
 fn returning_member_gets_only_the_rows_that_differ() {
-        let mut cluster = settled_pair();
-        let before = transferred(&cluster);
-        meet_again(&mut cluster);
-        cluster.pass(4 * TICK);
-        let table = cluster.members[&1].0.planner().rows.current();
-        let in_row = (0..FLOWS).filter(|n| table.row_of(&key(*n), 0) == table.row_of(&key(0), 0)).count();
-        assert_eq!(transferred(&cluster) - before, in_row);
-        assert!(cluster.ready_for(1, 3));
-        let is_trusted =
-            |n| cluster.forwarder(2).get(&key(n)).is_some_and(|record| !record.flags.has(FlowFlags::STALE));
-        assert!((0..FLOWS).all(is_trusted));
+    let mut cluster = settled_pair();
+    let before = transferred(&cluster);
+    meet_again(&mut cluster);
+    cluster.pass(4 * TICK);
+    let table = cluster.members[&1].0.planner().rows.current();
+    let in_row = (0..FLOWS).filter(|n| table.row_of(&key(*n), 0) == table.row_of(&key(0), 0)).count();
+    assert_eq!(transferred(&cluster) - before, in_row);
+    assert!(cluster.ready_for(1, 3));
+    let is_trusted =
+        |n| cluster.forwarder(2).get(&key(n)).is_some_and(|record| !record.flags.has(FlowFlags::STALE));
+    assert!((0..FLOWS).all(is_trusted));
 }
 
 #[test]

@@ -311,10 +311,10 @@ fn reply_that_has_waited_for_a_paused_daemon_causes_no_retry() {
 
 #[test]
 fn refusal_passes_to_the_client_if_the_syn_had_data() {
-        let mut cluster = snat(2, 2);
-        let syn = cluster.segment(1, key(0), SYN, CLIENT, 0).to_server.expect("a SYN");
-        assert!(cluster.segment(1, syn.key.reversed(), RST | ACK, 0, CLIENT + 1 + 100).to_client.is_some());
-        assert!(cluster.sent_after(POLL, 0).to_server.is_none());
+    let mut cluster = snat(2, 2);
+    let syn = cluster.segment(1, key(0), SYN, CLIENT, 0).to_server.expect("a SYN");
+    assert!(cluster.segment(1, syn.key.reversed(), RST | ACK, 0, CLIENT + 1 + 100).to_client.is_some());
+    assert!(cluster.sent_after(POLL, 0).to_server.is_none());
 }
 
 #[test]
@@ -467,23 +467,23 @@ fn answer_to_a_syn_reaches_the_holders_past_a_member_with_a_leftover_record() {
 
 #[test]
 fn unknown_connection_is_reset_once_the_handover_is_calm() {
-        let mut cluster = snat(1, 0);
-        cluster.members.remove(&3);
-        cluster.cut = vec![(1, 3), (2, 3)];
-        cluster.see(&[1, 2], &[], 2, None);
-        cluster.set_next_hops();
-        let is_reset = |cluster: &Cluster| cluster.segment(1, key(0), ACK, 1, 1).to_client.is_some();
-        cluster.pass(CALM_FOR - TICK);
-        assert!(!is_reset(&cluster));
-        cluster.pass(CALM_FOR);
-        assert!(cluster.members[&1].0.in_handover());
-        assert!(is_reset(&cluster));
-        let lost = [1, 2].map(|id| cluster.forwarder(id).lost_flows(TICK)).concat();
-        assert_eq!(lost, [key(0)]);
+    let mut cluster = snat(1, 0);
+    cluster.members.remove(&3);
+    cluster.cut = vec![(1, 3), (2, 3)];
+    cluster.see(&[1, 2], &[], 2, None);
+    cluster.set_next_hops();
+    let is_reset = |cluster: &Cluster| cluster.segment(1, key(0), ACK, 1, 1).to_client.is_some();
+    cluster.pass(CALM_FOR - TICK);
+    assert!(!is_reset(&cluster));
+    cluster.pass(CALM_FOR);
+    assert!(cluster.members[&1].0.in_handover());
+    assert!(is_reset(&cluster));
+    let lost = [1, 2].map(|id| cluster.forwarder(id).lost_flows(TICK)).concat();
+    assert_eq!(lost, [key(0)]);
 
-        cluster.suspect(2, true);
-        cluster.suspect(2, false);
-        assert!(!is_reset(&cluster), "a suspicion ends the calm");
+    cluster.suspect(2, true);
+    cluster.suspect(2, false);
+    assert!(!is_reset(&cluster), "a suspicion ends the calm");
 }
 
 #[test]
@@ -510,22 +510,22 @@ fn short_connection_has_its_backup_from_the_syn_and_is_replicated_once() {
 
 #[test]
 fn survivor_asks_the_server_about_the_newest_connections_of_a_lost_owner() {
-        let mut cluster = Cluster::of_three(&[patient_service()]);
-        let flows: Vec<u16> = (0..u16::MAX).filter(|n| cluster.holders(*n) == [3, 1]).take(2).collect();
-        cluster.open_translated(3, flows[0]);
-        cluster.pass(CLOSED_UNSEEN_WITHIN + TICK);
-        let reply = cluster.open_translated(3, flows[1]);
-        // In a rolling restart, the owner may be about to probe it for the previous member's leave.
-        cluster.pass(TIME_WAIT - TICK);
-        cluster.members.remove(&3);
-        cluster.cut = vec![(1, 3), (2, 3)];
-        cluster.see(&[1, 2], &[], 2, None);
-        cluster.set_next_hops();
-        cluster.pass(TIME_WAIT - TICK);
-        assert_eq!(cluster.members[&1].0.counters().server_probes.sent, 0);
-        let probe = cluster.sent_after(2 * TICK, flows[1]).to_server;
-        assert_eq!(probe.map(|probe| probe.key), Some(reply.reversed()));
-        assert_eq!(cluster.members[&1].0.counters().server_probes.sent, 1);
+    let mut cluster = Cluster::of_three(&[patient_service()]);
+    let flows: Vec<u16> = (0..u16::MAX).filter(|n| cluster.holders(*n) == [3, 1]).take(2).collect();
+    cluster.open_translated(3, flows[0]);
+    cluster.pass(CLOSED_UNSEEN_WITHIN + TICK);
+    let reply = cluster.open_translated(3, flows[1]);
+    // In a rolling restart, the owner may be about to probe it for the previous member's leave.
+    cluster.pass(TIME_WAIT - TICK);
+    cluster.members.remove(&3);
+    cluster.cut = vec![(1, 3), (2, 3)];
+    cluster.see(&[1, 2], &[], 2, None);
+    cluster.set_next_hops();
+    cluster.pass(TIME_WAIT - TICK);
+    assert_eq!(cluster.members[&1].0.counters().server_probes.sent, 0);
+    let probe = cluster.sent_after(2 * TICK, flows[1]).to_server;
+    assert_eq!(probe.map(|probe| probe.key), Some(reply.reversed()));
+    assert_eq!(cluster.members[&1].0.counters().server_probes.sent, 1);
 }
 
 #[test]

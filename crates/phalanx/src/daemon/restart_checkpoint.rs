@@ -265,7 +265,7 @@ mod tests {
         };
         let (id, mut planner) = (config.member.id.0, new_planner());
         let members = vec![(id, config.member.address, true)];
-        planner.rows.restore(&Snapshot { members, ranked: vec![(id, 100, 0, 1)], view_digest: 0 }).unwrap();
+        planner.rows.restore(&Snapshot { members, ranked: vec![(id, 100, 0, 1)], reserved: 0 }).unwrap();
         let restored = |checkpoint: Vec<u8>| {
             let mut next = new_planner();
             resume(&config, &mut next, &Adopted { checkpoint, backends: Vec::new() }).unwrap();

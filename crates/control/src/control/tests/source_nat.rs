@@ -471,6 +471,7 @@ fn unknown_connection_is_reset_once_the_handover_is_calm() {
     cluster.members.remove(&3);
     cluster.cut = vec![(1, 3), (2, 3)];
     cluster.see(&[1, 2], &[], 2, None);
+    cluster.set_version(2, "0.9.0");
     cluster.set_next_hops();
     let is_reset = |cluster: &Cluster| cluster.segment(1, key(0), ACK, 1, 1).to_client.is_some();
     cluster.pass(CALM_FOR - TICK);

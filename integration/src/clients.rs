@@ -30,6 +30,9 @@ const INTERVAL: Duration = Duration::from_millis(50);
 /// A connection that makes no progress for this long is broken. TCP's retransmissions are far apart after a long fault.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The server closes a connection that is idle for this long, which is longer than any test may take.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(1800);
+
 /// A client that waits for longer is not served. That allows for one retransmitted SYN.
 pub const LONGEST_WAIT: Duration = Duration::from_millis(2500);
 
@@ -75,7 +78,7 @@ impl Server {
 
 fn serve(mut stream: &TcpStream, id: u8) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(2 * TIMEOUT))?;
+    stream.set_read_timeout(Some(SERVER_TIMEOUT))?;
     stream.write_all(&[id])?;
     let mut byte = [0];
     loop {

@@ -13,7 +13,7 @@ use crate::{cargo, execute, target};
 const PREVIOUS: &str = "4f179345";
 
 /// Each forwarder, with the profile of `.config/nextest.toml` that selects its tests.
-const RUNS: [(&str, &str); 3] = [("tc", "upgrade"), ("rawsock", "upgrade"), ("xdp", "upgrade-xdp")];
+const RUNS: [(&str, &str); 3] = [("tc", "upgrade"), ("rawsock", "upgrade-rawsock"), ("xdp", "upgrade-xdp")];
 
 /// The command line of the task.
 #[derive(Debug, Args)]

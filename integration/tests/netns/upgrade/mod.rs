@@ -1,6 +1,9 @@
 //! The upgrade from the previous release, and the way back. `cargo xtask upgrade` builds that release and runs these tests.
 
+mod cluster;
 mod commands;
+mod pinned;
+mod rolling;
 mod under_load;
 
 use std::path::{Path, PathBuf};

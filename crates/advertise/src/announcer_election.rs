@@ -86,6 +86,13 @@ mod tests {
     }
 
     #[test]
+    fn winners_are_those_of_the_previous_release() {
+        let winners = winners(&[able(1), able(2), able(3)]);
+        let winners: Vec<u8> = winners.into_iter().flatten().take(32).map(|id| id as u8).collect();
+        phalanx_testkit::released::assert_same(crate::vip_offer::tests::RELEASED, "winners", &winners);
+    }
+
+    #[test]
     fn ineligible_member_is_never_elected() {
         let suspected = Member { eligible: false, ..able(1) };
         assert_eq!(winners(std::slice::from_ref(&suspected)), [None; VIPS as usize]);

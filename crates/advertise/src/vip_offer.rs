@@ -277,6 +277,9 @@ pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
 pub(crate) mod tests {
     use super::*;
 
+    /// The bytes of an offer are in the daemon's fixture, as the reply to its request `Offer`.
+    pub(crate) const RELEASED: &str = include_str!("../tests/fixtures/release-0.9.txt");
+
     pub(crate) fn address(number: u16) -> IpAddr {
         let [high, low] = number.to_be_bytes();
         IpAddr::from([198, 18, high, low])
@@ -318,6 +321,12 @@ pub(crate) mod tests {
             postcard::from_bytes(&postcard::to_stdvec(&old).unwrap()),
             Ok(Offer { gateways: None, ..new })
         );
+    }
+
+    #[test]
+    fn exceptions_keep_their_released_hash() {
+        let exceptions = offer(3, |number| number != 1).exceptions().unwrap();
+        phalanx_testkit::released::assert_same(RELEASED, "exception", &exceptions[0].to_be_bytes());
     }
 
     #[test]

@@ -239,7 +239,7 @@ impl Item {
         bytes
     }
 
-    fn decode(bytes: &[u8]) -> Result<Self, ItemError> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, ItemError> {
         let (mut item, more): (Self, &[u8]) = postcard::take_from_bytes(bytes).map_err(|_| ItemError)?;
         // Ignore trailing bytes that do not decode. They may come from a later version.
         let (answers, more) = postcard::take_from_bytes::<Option<Vec<u32>>>(more).unwrap_or_default();

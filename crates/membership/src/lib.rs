@@ -21,6 +21,8 @@ pub mod incompatible_peers;
 pub mod item;
 pub mod membership;
 pub mod release;
+#[cfg(test)]
+mod released_tests;
 pub mod view;
 pub mod wire;
 

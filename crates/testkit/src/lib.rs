@@ -10,6 +10,7 @@ pub mod cpu;
 pub mod detection_trial;
 pub mod harness;
 pub mod in_memory;
+pub mod released;
 mod seeds;
 
 pub use closed_port::ClosedPort;

@@ -162,6 +162,19 @@ mod tests {
     }
 
     #[test]
+    fn hello_keeps_its_released_bytes() {
+        let hears = [MemberId(1), MemberId(130)].into_iter().collect();
+        let hello = Hello { cluster: cluster_hash("lab"), member: MemberId(300), hears, is_starting: true };
+        let mut frame = hello.frame([2; 6], Some([192, 0, 2, 11].into()));
+        append_port_macs(&mut frame, [2; 6], &[[4; 6]]);
+        phalanx_testkit::released::assert_same(crate::vip_offer::tests::RELEASED, "hello", &frame);
+        assert_eq!(
+            (Hello::parse(&frame[14..]), listed_macs(&frame[14..])),
+            (Some(hello), &[[2; 6], [4; 6]][..])
+        );
+    }
+
+    #[test]
     fn hello_without_an_ipv4_address_neither_claims_nor_asks() {
         let hello =
             Hello { cluster: 7, member: MemberId(1), hears: MemberSet::default(), is_starting: false };

@@ -111,6 +111,33 @@ fn messages_about_invalid_values_are_unchanged() {
     assert_pinned("invalid_values.txt", &lines.concat());
 }
 
+/// Members refuse a peer whose digests differ, so these are the values of version 0.9.
+#[test]
+fn digests_of_the_cluster_wide_settings_are_unchanged() {
+    let mut text = String::new();
+    for line in [
+        "",
+        "backup_site = \"other\"",
+        "owner_site = \"local\"",
+        "owner_site = \"entry\"\nsites = [\"a\", \"b\"]",
+    ] {
+        let file = SMALL
+            .replace("[cluster]", &format!("[cluster]\n{line}"))
+            .replace("[member]", "[member]\nsite = \"a\"");
+        let shared = good(&file).cluster_digests().shared();
+        let digests = [
+            shared.hash_seed,
+            shared.scoring,
+            shared.rows,
+            shared.backup_site,
+            shared.backups,
+            shared.handoff_port,
+        ];
+        text += &format!("{:016x?} {line:?}\n", digests.map(|digest| digest.0));
+    }
+    assert_pinned("cluster_digests.txt", &text);
+}
+
 #[test]
 fn shown_configuration_is_unchanged() {
     let mut text = String::new();

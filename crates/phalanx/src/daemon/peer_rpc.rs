@@ -44,6 +44,11 @@ macro_rules! requests {
             $($name($name)),*
         }
 
+        /// Each request's name, with the function that tests its reply.
+        #[cfg(test)]
+        const REQUESTS: &[(&str, Option<tests::Reencode>)] =
+            &[$((stringify!($name), <$reply as tests::Recorded>::REENCODE)),*];
+
         /// A peer's request, with the means to reply to it.
         pub(super) enum Incoming {
             $($name($name, Responder<$reply>)),*
@@ -60,7 +65,8 @@ macro_rules! requests {
     };
 }
 
-// A request's position in this list is its tag on the wire, so new ones go at the end.
+// A request's position in this list is its tag on the wire, so new ones go at the end. Each needs its
+// lines in `peer_rpc/released.txt`.
 requests! {
     /// A membership push-pull exchange. It carries the sender's full state, and the reply carries the receiver's.
     PushPull(Vec<u8>) -> Opaque;
@@ -398,58 +404,4 @@ impl HeldFlow {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn held_flow_of_an_earlier_release_is_not_dormant() {
-        let backend = phalanx_forwarder::BackendKey::from(IpAddr::from([10, 0, 0, 1]));
-        let bytes = postcard::to_stdvec(&Some((backend, 1_u8, false, true, 7_u32))).unwrap();
-        let held = postcard::from_bytes::<Option<HeldFlow>>(&bytes).unwrap().unwrap();
-        assert_eq!((held.idle_ms, held.dormant), (7, false));
-    }
-
-    #[test]
-    fn requests_keep_their_released_encoding() {
-        let (client, vip) = (([10, 0, 0, 1], 2).into(), ([10, 0, 0, 3], 4).into());
-        for (encoded, released) in [
-            (PushPull(vec![7]).encode(), &[0, 1, 7][..]),
-            (Flow(client, vip, 6).encode(), &[1, 0, 10, 0, 0, 1, 2, 0, 10, 0, 0, 3, 4, 6]),
-            (Serves(Vec::new()).encode(), &[2, 0]),
-            (Overrides::from(WireOverrides::default()).encode(), &[3, 0, 0, 0, 0, 0, 0]),
-            (Votes(Vec::new()).encode(), &[4, 0]),
-            (Offer().encode(), &[5]),
-            (Usage(vec![9], Appended(true)).encode(), &[6, 1, 9, 1]),
-            (NatReplies().encode(), &[9]),
-            (CheckResults().encode(), &[10]),
-            (Problems().encode(), &[11]),
-            (Failover(2).encode(), &[13, 2]),
-        ] {
-            assert_eq!(encoded.as_deref(), Ok(released));
-        }
-    }
-
-    #[test]
-    fn overrides_of_version_0_2_lack_the_appended_values() {
-        let decode = |body: &[u8]| Incoming::decode(body, oneshot::channel().0);
-        assert!(matches!(decode(&[3, 0]), Ok(Incoming::Overrides(..))));
-        assert!(matches!(decode(&[3, 0, 0, 0]), Ok(Incoming::Overrides(..))), "version 0.3 sends no blocks");
-        assert!(
-            matches!(decode(&[3, 0, 0, 0, 0, 0]), Ok(Incoming::Overrides(..))),
-            "0.7 sends no replaced weights"
-        );
-        assert!(decode(&[3]).is_err() && decode(&[99]).is_err());
-        let not_stored =
-            |bytes: &[u8]| OverridesReply::decode(bytes.to_vec()).map(|reply| reply.not_stored.0);
-        assert_eq!(not_stored(&[0]), Ok(None));
-        assert_eq!(not_stored(&[0, 0, 1, 1, b'x', 0]), Ok(Some("x".to_owned())));
-    }
-
-    #[test]
-    fn earlier_versions_ask_for_exact_counts_and_ignore_the_choice() {
-        let Usage(absent, Appended(is_incremental)) = postcard::from_bytes(&[1, 9]).unwrap();
-        assert_eq!((absent, is_incremental), (vec![9], false));
-        let current = postcard::to_stdvec(&Usage(vec![9], Appended(true))).unwrap();
-        assert_eq!(postcard::from_bytes::<Vec<u32>>(&current), Ok(vec![9]));
-    }
-}
+mod tests;

@@ -1,13 +1,16 @@
 use std::time::Instant;
 
-use phalanx_catalog::{Author, Catalog, Definition, Origin, ReplicaId, Stamp, Statement};
+use phalanx_catalog::{Answer, Author, Catalog, Definition, Origin, ReplicaId, Stamp, Statement};
+use phalanx_control::overrides::{Override, OverrideValue};
 use phalanx_testkit::config::small;
+use phalanx_testkit::released::assert_same;
 use tempfile::TempDir;
 
 use super::*;
 use crate::applied::Applied;
 use crate::catalog_store::CatalogStore;
 use crate::override_store;
+use crate::protocol::{LeftOut, Progress};
 
 fn open(directory: &TempDir, cluster: &str) -> Arc<StateDirectory> {
     let mut config = small("");
@@ -166,6 +169,93 @@ fn services_of_0_8_are_stored_and_exported_as_by_that_release() {
         let stored = applied.catalog.service(&crate::applied::identity(service)).unwrap();
         assert_eq!(Some(crate::applied::definition(service)), stored.definition());
     }
+}
+
+/// Returns a copy of the state directory that a daemon of 0.9 has left.
+fn directory_of_0_9() -> (TempDir, Arc<StateDirectory>) {
+    let directory = TempDir::new().unwrap();
+    for file in
+        fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/release-0.9/state")).unwrap()
+    {
+        let file = file.unwrap();
+        fs::copy(file.path(), directory.path().join(file.file_name())).unwrap();
+    }
+    let store = open(&directory, "lab");
+    (directory, store)
+}
+
+#[test]
+fn catalog_of_0_9_is_read_and_exchanged_as_by_that_release() {
+    const RELEASED: &str = include_str!("../../tests/fixtures/release-0.9/messages.txt");
+    fn assert_message<T: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug>(
+        name: &str,
+        message: &T,
+    ) {
+        let bytes = postcard::to_stdvec(message).unwrap();
+        assert_same(RELEASED, name, &bytes);
+        assert_eq!(postcard::from_bytes(&bytes).as_ref(), Ok(message));
+    }
+    let (_directory, store) = directory_of_0_9();
+    let mut catalog = Catalog::new(ReplicaId(1));
+    CatalogStore::load(store, &mut catalog);
+    let applied = Applied::new(catalog, None);
+    assert_eq!(applied.problems, [""; 0]);
+    let mut services = applied.services.to_vec();
+    services.sort_by(|a, b| a.name.cmp(&b.name));
+    let service = services.iter().map(phalanx_config::ServiceSpec::definition).collect();
+    let exported = phalanx_config::ServiceDefinitions { service }.to_toml();
+    assert_eq!(exported, include_str!("../../tests/fixtures/release-0.9/services.toml"));
+
+    let catalog = &applied.catalog;
+    assert_message("digests", &(catalog.digest(), catalog.content_digest(), catalog.revisions().count()));
+    // The bytes of records are in the daemon's fixture, in the request `Catalog`.
+    let delta = catalog.answer(&catalog.pull());
+    let ticket = serde_json::from_str(r#"{"since_ms":300,"member":2}"#).unwrap();
+    assert_message("answer", &Answer { delta, ticket, wall_ms: Some(301), origin: Origin::Unknown });
+    assert_message("origins", &[Origin::Own, Origin::Unknown, Origin::Foreign]);
+    let progress =
+        Progress { not_in_force: Some("a".into()), not_stored: Some("b".into()), has_state_directory: true };
+    assert_message("progress", &(progress, LeftOut::from([("c".into(), "d".into())])));
+}
+
+#[test]
+fn events_and_successors_of_0_9_are_read() {
+    type Events = (u64, Vec<phalanx_admin::Event>);
+    let (_directory, store) = directory_of_0_9();
+    assert_eq!(store.load::<Events>("events").len(), 1);
+    let events: Vec<_> =
+        store.load_log::<Events>("events").into_iter().flat_map(|(_, events)| events).collect();
+    assert!(events.iter().any(|event| event.text.starts_with("service web added by root")), "{events:?}");
+    assert_eq!(store.successors(1_799_421_827_834), (Vec::new(), Duration::from_secs(30)));
+}
+
+#[test]
+fn overrides_of_0_9_are_read() {
+    let (_directory, store) = directory_of_0_9();
+    let saved_at_ms = store.load::<serde_json::Value>("overrides")[0]["saved_at_ms"].as_u64().unwrap();
+    let active = |after_ms: u64| {
+        let overrides = override_store::load(&store, Origin::Own, saved_at_ms + after_ms);
+        let now = Instant::now();
+        let describe = |(subject, set): (_, &Override)| {
+            let replaced = set.weight(now).filter(|_| set.value == OverrideValue::Drain);
+            let replaced = replaced.map(|replaced| format!(" instead of {}", replaced.weight));
+            format!("{}: {:?}{}", overrides.describe(subject), set.value, replaced.unwrap_or_default())
+        };
+        overrides.active(now).map(describe).collect::<Vec<_>>()
+    };
+    let expected = [
+        "backend 10.0.1.23 of service dns: Weight(3)",
+        "backend 10.0.1.21:80 of service web: Drain instead of 5",
+        "backend 10.0.1.22:80 of service web: Weight(7)",
+        "member 1: Weight(50)",
+        "198.51.100.0/24 in all services: Block",
+        "203.0.113.0/24 in service web: Block",
+        "site a: Drain",
+    ];
+    let mut found = active(0);
+    found.sort_by_key(|line| expected.iter().position(|one| one == line));
+    assert_eq!(found, expected);
+    assert_eq!(active(7_200_000).len(), expected.len() - 1, "weight 7 lasts for an hour");
 }
 
 /// As in [`format_1_is_read`], for the files of a member on a Kubernetes node.

@@ -258,8 +258,8 @@ codes! {
         "Start that member and let gossip pass (UDP port 7946 by default), or remove the seed if it is gone for good";
     /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other).
     PeerIncompatible = "peer_incompatible" Warning
-        "A seed or a peer has another key, cluster name or cluster-wide setting, is behind NAT, or receives none of a member's gossip"
-        "Give all members the same `[cluster]` section and key, and let gossip pass (UDP port 7946 by default) without NAT";
+        "A seed or a peer has another key, cluster name or cluster-wide setting, runs a version before 0.9, is behind NAT, or receives none of a member's gossip"
+        "Give all members the same `[cluster]` section and key, and let gossip pass (UDP port 7946 by default) without NAT. Upgrade an older member to 0.9 first";
     /// See [the ports](../set-up/hosts.md#requirements).
     GossipPortBlocked = "gossip_port_blocked" Warning raise_after 5
         "Gossip reaches a member only over QUIC, so a member that restarts may not join"

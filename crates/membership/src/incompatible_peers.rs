@@ -11,7 +11,7 @@ use std::{
 
 use phalanx_flow::MemberId;
 
-use crate::{config::SharedField, crypto::VERSION};
+use crate::{config::SharedField, crypto::VERSION, release::Release};
 
 /// The maximum number of tracked peers, apart from seeds. Unauthenticated traffic must not fill memory or the log.
 const MAX_TRACKED_PEERS: usize = 16;
@@ -34,6 +34,9 @@ const DATAGRAMS_PER_HELLO: u32 = 2;
 
 const NAT_REMEDY: &str = "members must reach each other at their member.address, so exempt them from NAT or connect the sites by a tunnel";
 
+/// The way out for a member of a refused release.
+pub(crate) const UPGRADE_REMEDY: &str = "this version forms a cluster only with 0.9 and later, so upgrade all members to 0.9 first, or stop that member";
+
 /// The reason why this member cannot communicate with a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Incompatibility {
@@ -43,6 +46,8 @@ pub enum Incompatibility {
     OtherCluster,
     /// The peer uses another version of the gossip format.
     OtherVersion(u8),
+    /// The peer has this ID, and runs a release before 0.9.
+    OldRelease(MemberId, Release),
     /// A seed's address sends something other than Phalanx gossip.
     OtherProgram,
     /// The peer uses the ID of this member or of another live one.
@@ -93,6 +98,10 @@ impl fmt::Display for IncompatiblePeer {
             Incompatibility::OtherVersion(version) => write!(
                 f,
                 "{who} {address} uses version {version} of the gossip protocol and this member uses version {VERSION}, so they cannot form a cluster; run compatible versions of phalanx"
+            ),
+            Incompatibility::OldRelease(id, release) => write!(
+                f,
+                "{who} {address} (member.id {id}) runs version {release}, and this member ignores it; {UPGRADE_REMEDY}"
             ),
             Incompatibility::OtherProgram => write!(
                 f,

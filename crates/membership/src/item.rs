@@ -14,6 +14,7 @@ use crate::wire::encode;
 use crate::{
     digest::Digest,
     identity::{Identity, member_id},
+    release::Release,
 };
 
 /// The maximum size of an encoded item. Several must fit into one datagram.
@@ -296,12 +297,16 @@ pub(crate) struct StoredItem {
     pub(crate) done: Digest,
     pub(crate) metadata: Arc<Metadata>,
     pub(crate) bytes: Arc<[u8]>,
+    /// The member's release, if this member refuses it.
+    pub(crate) refused_release: Option<Release>,
 }
 
 /// The newest item of every member, including this one.
 #[derive(Debug)]
 pub(crate) struct Items {
     own: MemberId,
+    own_release: Option<Release>,
+    has_refused_any: bool,
     known: BTreeMap<MemberId, StoredItem>,
     changed: Vec<MemberId>,
     /// The highest boot and session that peers have relayed in items with our ID.
@@ -309,12 +314,35 @@ pub(crate) struct Items {
 }
 
 impl Items {
-    pub(crate) fn new(own: MemberId) -> Self {
-        Self { own, known: BTreeMap::new(), changed: Vec::new(), relayed: (0, 0) }
+    pub(crate) fn new(own: MemberId, own_release: Option<Release>) -> Self {
+        Self {
+            own,
+            own_release,
+            has_refused_any: false,
+            known: BTreeMap::new(),
+            changed: Vec::new(),
+            relayed: (0, 0),
+        }
     }
 
     pub(crate) fn get(&self, id: MemberId) -> Option<&StoredItem> {
         self.known.get(&id)
+    }
+
+    /// Returns the newest item of `id`, if it is of a refused release.
+    pub(crate) fn refused(&self, id: MemberId) -> Option<&StoredItem> {
+        self.get(id).filter(|item| item.refused_release.is_some())
+    }
+
+    /// Like [`Self::refused`], for the process that has published `bytes`.
+    pub(crate) fn refused_like(&self, bytes: &[u8]) -> Option<&StoredItem> {
+        let (head, _) = postcard::take_from_bytes::<ItemHead>(bytes).ok()?;
+        self.refused(head.id).filter(|item| item.head.boot == head.boot)
+    }
+
+    /// Returns false if no item has ever been of a refused release.
+    pub(crate) const fn has_refused_any(&self) -> bool {
+        self.has_refused_any
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &StoredItem> {
@@ -359,6 +387,9 @@ impl Items {
         }
         let item = Item::decode(bytes)?;
         item.metadata.validate().map_err(|_| ItemError)?;
+        let release = Release::of(&item.metadata.version);
+        let refused_release = release.filter(|peer| self.own_release.is_some_and(|own| own.refuses(*peer)));
+        self.has_refused_any |= refused_release.is_some();
         self.known.insert(
             head.id,
             StoredItem {
@@ -370,6 +401,7 @@ impl Items {
                 done: item.done,
                 metadata: Arc::new(item.metadata),
                 bytes: bytes.into(),
+                refused_release,
             },
         );
         self.changed.push(head.id);
@@ -388,8 +420,8 @@ pub(crate) struct ItemError;
 pub(crate) struct SharedItems(Arc<Mutex<Items>>);
 
 impl SharedItems {
-    pub(crate) fn new(own: MemberId) -> Self {
-        Self(Arc::new(Mutex::new(Items::new(own))))
+    pub(crate) fn new(own: MemberId, own_release: Option<Release>) -> Self {
+        Self(Arc::new(Mutex::new(Items::new(own, own_release))))
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Items> {

@@ -21,6 +21,7 @@ use crate::{
     identity::Identity,
     incompatible_peers::IncompatiblePeers,
     item::{ChangeRequest, MemberState, Metadata, SharedItems},
+    release::Release,
     view::View,
     wire::{KIND_CONTACT, MAX_PUSH_PULL_MEMBERS, PushPull, PushPullError},
 };
@@ -31,6 +32,7 @@ mod differing_services;
 mod directory;
 mod join;
 mod lease;
+mod old_members;
 mod path_test;
 mod periodic_tasks;
 mod planned_change;
@@ -122,6 +124,7 @@ pub struct Membership {
     entropy: fn() -> u64,
     crypto: Crypto,
     incompatible_peers: IncompatiblePeers,
+    old_members: BTreeMap<MemberId, old_members::OldMember>,
     tasks: BTreeMap<(Instant, u64), Task>,
     sequence: u64,
     transmits: VecDeque<Transmit>,
@@ -254,7 +257,7 @@ impl Membership {
         let crypto = Crypto::new(&config.keys, &config.cluster, pool, session_id)
             .ok_or(ConfigError::Timing("cannot derive the gossip encryption key"))?;
         let identity = Identity { id: config.id, address: config.address, boot: config.boot, generation: 0 };
-        let items = SharedItems::new(config.id);
+        let items = SharedItems::new(config.id, Release::of(&config.metadata.version));
         let swim_rng = StdRng::seed_from_u64(rng.random());
         let timing_digest = timing_digest(&config.timing);
         let mut this = Self {
@@ -270,6 +273,7 @@ impl Membership {
             entropy: || 0,
             crypto,
             incompatible_peers: IncompatiblePeers::default(),
+            old_members: BTreeMap::new(),
             tasks: BTreeMap::new(),
             sequence: 0,
             transmits: VecDeque::new(),

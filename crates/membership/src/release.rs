@@ -30,6 +30,12 @@ impl Release {
     /// The first release that refuses members before 0.9.
     pub const V0_10: Self = Self::new(0, 10);
 
+    /// Returns true if a member of this release refuses one of `peer`. Tests run this code under the versions of other
+    /// releases, which then admit each other as the real ones do.
+    pub(crate) fn refuses(self, peer: Self) -> bool {
+        self >= Self::V0_10 && peer < Self::V0_9
+    }
+
     const fn new(major: u32, minor: u32) -> Self {
         Self { major, minor }
     }

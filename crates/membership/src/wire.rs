@@ -113,7 +113,7 @@ pub(crate) struct PushPull {
     pub(crate) items: Vec<Vec<u8>>,
 }
 
-/// A push-pull message was rejected. Nothing has changed.
+/// A push-pull message was rejected. None of its members was added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PushPullError {
     /// The message is longer than [`MAX_PUSH_PULL_BYTES`].
@@ -127,6 +127,9 @@ pub enum PushPullError {
         "rejected a push-pull message from member {0}, which differs in a setting that must be equal on all members"
     )]
     Refused(MemberId),
+    /// The peer runs a release before 0.9.
+    #[error("rejected a push-pull message from member {0}, which runs a version before 0.9")]
+    OldRelease(MemberId),
 }
 
 impl PushPull {

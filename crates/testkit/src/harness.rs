@@ -122,7 +122,7 @@ pub fn config(id: u32, timing: &Timing) -> Config {
             weight: 1,
             site: "a".to_owned(),
             transfer_address: Some(transfer_address),
-            version: "0.1.0".to_owned(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
             fingerprint: [id as u8; 32],
             ..Metadata::default()
         },

@@ -8,7 +8,10 @@ use std::{
 use phalanx_flow::MemberId;
 
 use super::Membership;
-use crate::{cluster_signs::Sign, item::MemberState, view::MemberView};
+use crate::{
+    cluster_signs::Sign, incompatible_peers::UPGRADE_REMEDY, item::MemberState, release::Release,
+    view::MemberView,
+};
 
 /// The number of gossip rounds that a resuming member waits after finding its first peer, to learn about the others.
 const RESUME_ROUNDS: u32 = 4;
@@ -32,6 +35,15 @@ pub enum JoinWait {
     Successor(MemberId),
     /// The end of a sign that the cluster is running without this member.
     Cluster(Sign),
+    /// The upgrade or the end of a member that runs a release before 0.9.
+    OldMember {
+        /// Its name, or else its ID.
+        name: String,
+        /// Its release.
+        release: Release,
+        /// A cluster runs without this member.
+        is_served: bool,
+    },
     /// This joiner with a lower ID, which is the one to form the cluster.
     Founder(MemberId),
     /// The metadata of other members.
@@ -58,6 +70,9 @@ impl JoinWait {
                 name(*id)
             ),
             Self::Cluster(sign) => format!("this member forms no cluster of its own and takes no traffic: {}", sign.describe(name)),
+            Self::OldMember { name, release, .. } => {
+                format!("member {name} runs version {release}, so this member stays out and takes no traffic; {UPGRADE_REMEDY}")
+            }
             Self::Founder(id) => format!(
                 "no member is active, and member {} has not formed the cluster yet; its status says why",
                 name(*id)
@@ -154,12 +169,24 @@ impl Membership {
         match self.next_step(now) {
             Step::RequestJoin => self.request_join(now),
             Step::Activate => self.activate_alone(now),
+            // Peers take a resuming member for active. Under a new boot number, they take over its rows.
+            Step::Wait(JoinWait::OldMember { .. }) if self.is_resuming() => {
+                self.supersede_boot(now, self.config.boot.saturating_add(1));
+            }
+            // The request would take effect by itself once the peers are ready, or have been silent for long enough.
+            Step::Wait(JoinWait::OldMember { .. }) if self.change_request.is_some() => {
+                self.change_request = None;
+                self.publish(now);
+            }
             Step::Wait(_) => return false,
         }
         true
     }
 
     fn next_step(&self, now: Instant) -> Step {
+        if let Some(wait) = self.wait_for_old_member(now) {
+            return Step::Wait(wait);
+        }
         let step = match self.joining.met_active {
             Some(met) => self.step_into_cluster(now.saturating_duration_since(met)),
             None => self.step_without_cluster(now),

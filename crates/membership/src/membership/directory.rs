@@ -95,6 +95,7 @@ impl Directory {
         let mut peers = self.pool.incompatible_peers(now);
         peers.retain(|peer| {
             !site.config.seeds.contains(&peer.address)
+                && site.old_peers(now).all(|old| old.address != peer.address)
                 && site.view.members.iter().all(|member| member.address != peer.address)
         });
         peers

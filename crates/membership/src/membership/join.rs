@@ -78,6 +78,9 @@ impl Membership {
         let peer = hello.identity;
         self.note_tolerance(hello);
         self.joining.signs.record_greeting(now, from, hello.state);
+        if self.refuses(&peer) {
+            return self.handle_old_hello(now, hello);
+        }
         if let Some(field) = self.difference(hello) {
             if self.is_member(peer.id) {
                 self.warn_shared(peer.id, field);
@@ -113,6 +116,10 @@ impl Membership {
             return;
         }
         self.incompatible_peers.record_reply(from);
+        if self.refuses(&welcome.identity) {
+            self.record_old(now, welcome.identity.id, Some(welcome.identity.address), welcome.state);
+            return;
+        }
         self.record_path(welcome.identity.id, GossipPath::BothWays);
         self.note_tolerance(welcome);
         if let Some(field) = self.difference(welcome) {
@@ -213,6 +220,7 @@ impl Membership {
                 targets.extend(pick(&mut self.rng, &members));
             }
         }
+        targets.extend(self.old_addresses(now));
         targets.sort_unstable();
         targets.dedup();
         self.joining.hellos_alone = if alone { self.joining.hellos_alone + 1 } else { 0 };
@@ -258,6 +266,8 @@ impl Membership {
             .0
             .iter_membership_state()
             .find(|member| id.map_or(member.id().address == to, |id| member.id().id == id))
+            // A refused member is down only here, and must not renew its identity because of that.
+            .filter(|member| !self.refuses(member.id()))
             .map(|member| KnownAs {
                 boot: member.id().boot,
                 generation: member.id().generation,

@@ -48,6 +48,7 @@ impl Membership {
         self.started += by;
         self.joining.postpone(by);
         self.incompatible_peers.postpone(by);
+        self.old_members.values_mut().for_each(|old| old.postpone(by));
         if let Connectivity::Recovering(until) = &mut self.connectivity {
             *until += by;
         }

@@ -97,18 +97,24 @@ impl Membership {
         if self.frozen.is_some() || self.departed || message.from.id == self.config.id {
             return Ok(());
         }
-        let members = message.members.into_iter().filter(|member| match member.state() {
+        self.receive_items(now, message.from.id, &message.items);
+        if self.refuses(&message.from) {
+            self.record_old(now, message.from.id, Some(message.from.address), MemberState::Joining);
+            self.update(now);
+            return Err(PushPullError::OldRelease(message.from.id));
+        }
+        let (old, members): (Vec<_>, Vec<_>) =
+            message.members.into_iter().partition(|member| self.refuses(member.id()));
+        for member in old {
+            self.record_old(now, member.id().id, Some(member.id().address), MemberState::Joining);
+        }
+        let members = members.into_iter().filter(|member| match member.state() {
             foca::State::Alive => true,
             foca::State::Suspect => !self.is_contradicted_by_echoes(message.from.id, member.id().id),
             foca::State::Down => false,
         });
         let members: Vec<_> = members.chain([foca::Member::alive(message.from)]).collect();
         self.drive(now, |swim, io| swim.apply_many(members.into_iter(), true, io));
-        let mut items = self.items.lock();
-        // A metadata item that fails to decode does not affect the others.
-        let bad = message.items.iter().filter(|item| items.receive(item, false).is_err()).count();
-        drop(items);
-        self.counters.damaged += u64::from(bad > 0);
         self.update(now);
         Ok(())
     }

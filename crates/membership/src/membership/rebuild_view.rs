@@ -44,6 +44,7 @@ impl Membership {
     }
 
     fn refresh(&mut self, now: Instant) {
+        self.expel_old_members(now);
         let signature = swim::signature(&self.swim.0);
         let mut changed = self.items.lock().take_changed();
         let before = (self.view.digest, self.view.assumes_isolated, self.view.pending);
@@ -204,7 +205,14 @@ impl Membership {
             let after = if order.is_ge() { after.next() } else { None };
             match (before, after) {
                 (Some(before), None) => {
-                    let reason = if before.state == MemberState::Leaving {
+                    // A refused member is in the view until its item arrives. Its removal is no failure.
+                    let is_refused = !before.known
+                        && self
+                            .items
+                            .lock()
+                            .refused(before.id)
+                            .is_some_and(|item| item.head.boot == before.boot);
+                    let reason = if before.state == MemberState::Leaving || is_refused {
                         DownReason::Left
                     } else {
                         self.counters.confirmations += 1;

@@ -79,7 +79,9 @@ impl Membership {
 
     /// Returns the peers that are currently incompatible with this member, and the seeds that do not reply.
     pub fn incompatible_peers(&self, now: Instant) -> Vec<IncompatiblePeer> {
-        self.incompatible_peers.list(now, |address| self.config.seeds.contains(address))
+        let mut peers = self.incompatible_peers.list(now, |address| self.config.seeds.contains(address));
+        peers.extend(self.old_peers(now));
+        peers
     }
 
     /// Returns a warning for each member that currently differs in a shared setting, as during a rolling change.
@@ -121,6 +123,9 @@ impl Membership {
             // Existing members may differ during a rolling change. Other senders get a refusal in reply to their hello.
             KIND_FOCA if !is_compatible && !self.is_member(sender) => {
                 self.counters.refused += 1;
+            }
+            KIND_FOCA if let Some(old) = swim::source(body).filter(|source| self.refuses(source)) => {
+                self.handle_old_gossip(now, old);
             }
             KIND_FOCA => {
                 let filtered = self.filter_updates(now, sender, body);
@@ -177,6 +182,9 @@ impl Membership {
         let recent = |at: Instant| now.saturating_duration_since(at) < self.config.timing.confirm_after / 2;
         swim::filter_message(body, |update| {
             let about = *update.id();
+            if self.refuses(&about) {
+                return UpdateVerdict::Drop;
+            }
             let leaves =
                 || self.view.get(about.id).is_some_and(|member| member.state == MemberState::Leaving);
             if update.state() == State::Alive || about.id == sender || leaves() {
@@ -260,12 +268,7 @@ impl Membership {
             Contact::Refused { nonce, by, reason } => {
                 self.handle_refused(now, from, nonce, by, reason);
             }
-            Contact::State(list) => {
-                let mut items = self.items.lock();
-                let bad = list.iter().filter(|item| items.receive(item, false).is_err()).count();
-                drop(items);
-                self.counters.damaged += u64::from(bad > 0);
-            }
+            Contact::State(list) => self.receive_items(now, sender, &list),
             Contact::Translated { nonce, source } => self.handle_translated(now, from, nonce, source),
             Contact::Stale { newest } => self.supersede_session(now, newest),
             Contact::Suspected(suspected) => {

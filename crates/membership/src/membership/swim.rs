@@ -247,7 +247,9 @@ impl Membership {
             self.schedule(now + after, Task::Swim { epoch, timer });
         }
         for (to, bytes) in io.sends {
-            self.send(to.address, KIND_FOCA, &bytes);
+            if !self.refuses(&to) {
+                self.send(to.address, KIND_FOCA, &bytes);
+            }
         }
         good
     }

@@ -6,5 +6,6 @@ mod failure_detection;
 mod incompatible_peers;
 mod invalid_datagrams;
 mod lifecycle;
+mod old_members;
 mod planned_changes;
 mod starting;

@@ -59,6 +59,16 @@ impl CompatibilityMonitor {
                 .at_once();
                 if sign.shows_active_member() { apart.while_clients_are_served() } else { apart }
             }
+            JoinWait::OldMember { is_served, .. } => {
+                let apart = condition!(
+                    Code::MemberCannotJoin,
+                    Severity::NotReady,
+                    "cannot reach the running cluster",
+                    wait.describe(named)
+                )
+                .at_once();
+                if is_served { apart.while_clients_are_served() } else { apart }
+            }
             _ => {
                 let joining = condition!(
                     Code::MemberCannotJoin,

@@ -234,9 +234,9 @@ impl Config {
         ClusterDigests::of(self)
     }
 
-    /// Returns the digests that gossip compares while `services` are in force: see [`ClusterDigests::shared`].
-    pub fn shared_settings(&self, services: &[ServiceSpec]) -> phalanx_membership::SharedSettings {
-        settings_digest::shared(&settings_digest::must_match(self, services))
+    /// Returns the digests that gossip compares: see [`ClusterDigests::shared`].
+    pub fn shared_settings(&self) -> phalanx_membership::SharedSettings {
+        settings_digest::shared(&settings_digest::must_match(self))
     }
 }
 

@@ -480,12 +480,11 @@ fn digests_identify_the_differing_field() {
     assert_eq!(differences(&other("00112233", "10112233")), ["cluster.hash_seed"]);
     assert_eq!(differences(&other("\"rendezvous\"", "\"crc8-highest\"")), ["cluster.scoring", "rows"]);
     assert_eq!(differences(&other("backups = 1", "backups = 2")), ["cluster.backups"]);
-    assert_eq!(differences(&other("port = 80", "port = 81")), ["service"]);
-    assert_eq!(differences(&other("port = 53", "port = 54")), ["service"]);
+    assert_eq!(differences(&other("port = 80", "port = 81")), [""; 0]);
     let (shared, sites) = (ours.shared(), other("backup_site = \"any\"", "backup_site = \"other\"").shared());
     assert_ne!(shared.backup_site, sites.backup_site);
     assert_eq!(SharedSettings { backup_site: shared.backup_site, ..sites }, shared);
-    assert_ne!(shared.services, other("port = 80", "port = 81").shared().services);
+    assert_ne!(ours.backends, other("port = 80", "port = 81").backends);
     assert!(
         ![shared.hash_seed, shared.scoring, shared.rows, shared.handoff_port].contains(&Digest::default())
     );

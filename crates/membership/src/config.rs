@@ -268,9 +268,6 @@ pub struct SharedSettings {
     pub backups: Digest,
     /// The UDP port for hand-offs.
     pub handoff_port: Digest,
-    /// The VIPs, ports and protocols of the services, without their backends. They must be equal only if a member of
-    /// version 0.1 or 0.2 is involved.
-    pub services: Digest,
 }
 
 impl SharedSettings {
@@ -283,7 +280,8 @@ impl SharedSettings {
             self.backup_site,
             self.backups,
             self.handoff_port,
-            self.services,
+            // The place of the services, which may differ.
+            Digest::default(),
             timing,
         ];
         let mut bytes = Vec::with_capacity(fields.len() * 8);
@@ -293,7 +291,7 @@ impl SharedSettings {
         Digest::of(&bytes)
     }
 
-    /// Returns the first field in which `other` differs. The services come last, so they never hide another difference.
+    /// Returns the first field in which `other` differs.
     pub(crate) fn first_difference(&self, other: &Self) -> Option<SharedField> {
         if self.hash_seed != other.hash_seed {
             Some(SharedField::HashSeed)
@@ -307,8 +305,6 @@ impl SharedSettings {
             Some(SharedField::Backups)
         } else if self.handoff_port != other.handoff_port {
             Some(SharedField::HandoffPort)
-        } else if self.services != other.services {
-            Some(SharedField::Services)
         } else {
             None
         }
@@ -324,8 +320,9 @@ pub enum SharedField {
     Scoring,
     /// The number of rows. See [`SharedSettings::rows`].
     Rows,
-    /// The VIPs, ports and protocols of the services, without their backends. See [`SharedSettings::services`].
-    Services,
+    /// The cluster has a member of version 0.1 or 0.2. Such a cluster demands equal services, and refuses a hello before
+    /// any item can show its version.
+    Release,
     /// The failure detector's timing, `Timing::lan` or `Timing::wan`. See [`Config::timing`].
     Timing,
     /// The rule for the backup's site, which affects the ranking. See [`SharedSettings::backup_site`].
@@ -343,7 +340,7 @@ impl SharedField {
             Self::HashSeed => "cluster.hash_seed",
             Self::Scoring => "cluster.scoring",
             Self::Rows => "the number of rows (derived from cluster.scoring)",
-            Self::Services => "the list of VIPs, ports and protocols ([[service]])",
+            Self::Release => "the version of Phalanx",
             Self::Timing => "cluster.profile",
             Self::BackupSite => "cluster.owner_site, cluster.sites or cluster.backup_site",
             Self::HandoffPort => "cluster.handoff_port",
@@ -403,14 +400,13 @@ mod tests {
     #[test]
     fn shared_settings_are_compared_by_field() {
         let base = SharedSettings::default();
-        let fields: [(SharedField, SharedSettings); 7] = [
+        let fields: [(SharedField, SharedSettings); 6] = [
             (SharedField::HashSeed, SharedSettings { hash_seed: Digest(1), ..base.clone() }),
             (SharedField::Scoring, SharedSettings { scoring: Digest(1), ..base.clone() }),
             (SharedField::Rows, SharedSettings { rows: Digest(1), ..base.clone() }),
             (SharedField::BackupSite, SharedSettings { backup_site: Digest(1), ..base.clone() }),
             (SharedField::Backups, SharedSettings { backups: Digest(1), ..base.clone() }),
             (SharedField::HandoffPort, SharedSettings { handoff_port: Digest(1), ..base.clone() }),
-            (SharedField::Services, SharedSettings { services: Digest(1), ..base.clone() }),
         ];
         for (field, other) in fields {
             assert_eq!(base.first_difference(&other), Some(field));

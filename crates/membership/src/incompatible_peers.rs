@@ -111,10 +111,9 @@ impl fmt::Display for IncompatiblePeer {
                 f,
                 "{who} {address} and another live member both have member.id {id}; give every member a unique id"
             ),
-            Incompatibility::Differs(field @ SharedField::Services) => write!(
+            Incompatibility::Differs(SharedField::Release) => write!(
                 f,
-                "{} of {who} {address} differs from this member's, so they cannot form a cluster while a member runs version 0.1 or 0.2; make it the same on every member, without settings that those versions lack, or upgrade that member",
-                field.name()
+                "the cluster of {who} {address} has a member of version 0.1 or 0.2, which `phalanx members` shows there; {UPGRADE_REMEDY}"
             ),
             Incompatibility::Differs(field @ SharedField::BackupSite) => write!(
                 f,

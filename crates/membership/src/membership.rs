@@ -28,7 +28,6 @@ use crate::{
 
 mod activation;
 mod cross_site_failures;
-mod differing_services;
 mod directory;
 mod join;
 mod lease;
@@ -551,7 +550,7 @@ impl Membership {
         let members = self.swim.0.iter_members().take(MAX_PUSH_PULL_MEMBERS - 1).cloned();
         let items = self.items.lock();
         let message = PushPull {
-            shared: self.digest_for_members(),
+            shared: self.shared_digest,
             from: self.identity(),
             // Down members are omitted. Otherwise both sides of a healing partition would declare each other down
             // again.
@@ -589,7 +588,7 @@ impl Membership {
     }
 
     fn send(&mut self, to: SocketAddr, kind: u8, body: &[u8]) {
-        let digest = self.digest_for(to).0.to_be_bytes();
+        let digest = self.shared_digest.0.to_be_bytes();
         if let Some(payload) = self.crypto.encryptor.encrypt(&[&[kind], &digest, body]) {
             self.transmit(to, payload);
         }

@@ -37,7 +37,6 @@ fn shared() -> SharedSettings {
         backup_site: Digest(4),
         backups: Digest(5),
         handoff_port: Digest(6),
-        services: Digest(0),
     }
 }
 
@@ -84,6 +83,7 @@ fn contact_messages_keep_their_bytes() {
         identity: identity(2),
         state: MemberState::Leaving,
         shared: shared(),
+        services: Digest(0),
         timing: Digest(8),
         you: Some(KnownAs { boot: 9, generation: 10, down: true }),
         admits_other_services: true,
@@ -109,8 +109,8 @@ fn contact_messages_keep_their_bytes() {
         };
         assert_message(name, &message);
     }
-    use SharedField::{BackupSite, Backups, HandoffPort, HashSeed, Rows, Scoring, Services, Timing};
-    let fields = [HashSeed, Scoring, Rows, Services, Timing, BackupSite, HandoffPort, Backups];
+    use SharedField::{BackupSite, Backups, HandoffPort, HashSeed, Release, Rows, Scoring, Timing};
+    let fields = [HashSeed, Scoring, Rows, Release, Timing, BackupSite, HandoffPort, Backups];
     assert_message("differences", &fields.map(Refusal::Differs));
 }
 
@@ -217,4 +217,41 @@ fn datagrams_of_0_9_make_their_sender_a_member() {
     assert!(Directory::is_recipient(&hello));
     directory.handle_datagram(now, address(2), &hello);
     assert_eq!(directory.poll_transmit().map(|welcome| welcome.to), Some(address(2)));
+}
+
+/// Version 0.9 sends the digest of its services in a hello, and stops admitting others beside version 0.2.
+#[test]
+#[expect(clippy::disallowed_methods, reason = "virtual time needs an arbitrary starting instant")]
+fn hello_with_other_services_is_refused_only_from_a_cluster_with_version_0_2() {
+    for admits_other_services in [true, false] {
+        let start = Instant::now();
+        let mut member = Membership::new(config(1), 1, start).unwrap();
+        let hello = encode(&Contact::Hello(Greeting {
+            nonce: 7,
+            identity: identity(2),
+            state: MemberState::Active,
+            shared: shared(),
+            services: Digest(9),
+            timing: timing_digest(&Timing::lan()),
+            you: None,
+            admits_other_services,
+        }));
+        let session = crypto::SessionId { sender: MemberId(2), session: 1, salt: 1 };
+        let mut sender =
+            crypto::Crypto::new(&config(2).keys, "phalanx", crypto::Pool::Forwarding, session).unwrap();
+        let mut now = start;
+        for _ in 0..300 {
+            now += std::time::Duration::from_millis(10);
+            member.handle_timeout(now);
+            let datagram = sender.encryptor.encrypt(&[&[wire::KIND_CONTACT], &[0; 8], &hello]).unwrap();
+            member.handle_datagram(now, address(2), &datagram);
+        }
+        let reports: Vec<_> = member.incompatible_peers(now).iter().map(ToString::to_string).collect();
+        assert_eq!(reports.len(), usize::from(!admits_other_services));
+        assert!(
+            reports.iter().all(|report| report.contains("upgrade all members to 0.9 first")),
+            "{reports:?}"
+        );
+        assert_eq!(member.state(), MemberState::Joining);
+    }
 }

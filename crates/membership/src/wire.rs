@@ -44,10 +44,12 @@ pub(crate) struct Greeting {
     pub(crate) identity: Identity,
     pub(crate) state: MemberState,
     pub(crate) shared: SharedSettings,
+    /// Unused, and sent as 0. Version 0.9 decodes it, and ignores it with `admits_other_services`.
+    pub(crate) services: Digest,
     pub(crate) timing: Digest,
     /// The receiver's identity, if the sender knows one.
     pub(crate) you: Option<KnownAs>,
-    /// True if the sender accepts a peer with other services. Versions 0.1 and 0.2 neither send nor read this last byte.
+    /// Always sent as true. It is false or absent if the sender must be refused: see [`SharedField::Release`].
     #[serde(deserialize_with = "false_if_absent")]
     pub(crate) admits_other_services: bool,
 }
@@ -155,13 +157,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn greetings_are_compatible_with_version_0_2() {
+    fn greeting_of_version_0_2_is_read_so_that_it_can_be_refused() {
         let address = ([10, 0, 0, 1], 7946).into();
         let greeting = Greeting {
             nonce: 1,
             identity: Identity { id: MemberId(1), address, boot: 2, generation: 3 },
             state: MemberState::Active,
             shared: SharedSettings::default(),
+            services: Digest(5),
             timing: Digest(4),
             you: None,
             admits_other_services: true,
@@ -169,7 +172,7 @@ mod tests {
         let bytes = postcard::to_stdvec(&greeting).unwrap();
         assert_eq!(postcard::from_bytes::<Greeting>(&bytes).unwrap(), greeting);
         // Decode and encode the way version 0.2 does.
-        let old: (u64, Identity, MemberState, SharedSettings, Digest, Option<KnownAs>) =
+        let old: (u64, Identity, MemberState, SharedSettings, Digest, Digest, Option<KnownAs>) =
             postcard::from_bytes(&bytes).unwrap();
         let decoded: Greeting = postcard::from_bytes(&postcard::to_stdvec(&old).unwrap()).unwrap();
         assert_eq!(decoded, Greeting { admits_other_services: false, ..greeting });

@@ -13,7 +13,7 @@ use crate::{AllDown, BackupSite, Config, OwnerSite, Previous, ServiceSpec, metho
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterDigests {
     /// Fields that must be equal on all members. A joining member that differs is refused, and the error names the
-    /// field. The services count only if a member of version 0.1 or 0.2 is involved.
+    /// field.
     pub must_match: Vec<FieldDigest>,
     /// The digest of all services and their backend lists. A mismatch is only a warning.
     pub backends: u64,
@@ -30,7 +30,7 @@ pub struct FieldDigest {
 
 impl ClusterDigests {
     pub(crate) fn of(config: &Config) -> Self {
-        Self { must_match: must_match(config, &config.services), backends: backends_digest(&config.services) }
+        Self { must_match: must_match(config), backends: backends_digest(&config.services) }
     }
 
     /// Returns the digests that the gossip protocol compares. It checks the cluster name and the profile by other
@@ -41,7 +41,7 @@ impl ClusterDigests {
 }
 
 /// Returns [`ClusterDigests::must_match`].
-pub(crate) fn must_match(config: &Config, services: &[ServiceSpec]) -> Vec<FieldDigest> {
+pub(crate) fn must_match(config: &Config) -> Vec<FieldDigest> {
     let cluster = &config.cluster;
     let rows = cluster.scoring.rows().to_string();
     let seed = seed_text(&cluster.hash_seed);
@@ -56,7 +56,6 @@ pub(crate) fn must_match(config: &Config, services: &[ServiceSpec]) -> Vec<Field
     };
     let backups = cluster.backups.to_string();
     let handoff = cluster.handoff_port.to_string();
-    let services = lines(services.iter().map(service));
     [
         ("cluster.name", cluster.name.as_str()),
         ("cluster.hash_seed", seed.as_str()),
@@ -66,7 +65,6 @@ pub(crate) fn must_match(config: &Config, services: &[ServiceSpec]) -> Vec<Field
         ("cluster.backups", backups.as_str()),
         ("cluster.profile", cluster.profile.as_str()),
         ("cluster.handoff_port", handoff.as_str()),
-        ("service", services.as_str()),
     ]
     .into_iter()
     .map(|(name, value)| FieldDigest { name, digest: digest(name, value) })
@@ -95,7 +93,6 @@ pub(crate) fn shared(must_match: &[FieldDigest]) -> SharedSettings {
         backup_site: field("cluster.backup_site"),
         backups: field("cluster.backups"),
         handoff_port: field("cluster.handoff_port"),
-        services: field("service"),
     }
 }
 
@@ -114,7 +111,6 @@ pub fn backends_digest(services: &[ServiceSpec]) -> u64 {
         for (ending, backend) in endings.iter_mut().zip(&of.backends) {
             let port = u16::from_be_bytes(of.backend_id(backend).port);
             let weight = backend.effective_weight();
-            // Without spares, the digest is that of earlier releases.
             let spare = if backend.spare { " spare" } else { "" };
             let _ =
                 write!(ending, " {} {} {port:04x} {weight}{spare}", backend.address, method_name(of.method));
@@ -129,9 +125,8 @@ pub fn backends_digest(services: &[ServiceSpec]) -> u64 {
     hasher.finish()
 }
 
-/// Describes a service without its backends. The text is that of earlier releases unless the service has a
-/// [new feature](ServiceSpec::new_features) on which members must agree, so a member of release 0.2 cannot join a
-/// cluster that uses one. A new setting needs a part only if members must agree on it.
+/// Describes a service without its backends. Peers of the previous release compare its digest, so the text must not change
+/// for their settings. A new setting needs a part only if members must agree on it.
 fn service(service: &ServiceSpec) -> String {
     let sources = lines(service.allowed_sources.iter().map(ToString::to_string));
     let denied = lines(service.denied_sources.iter().map(ToString::to_string));

@@ -46,10 +46,9 @@ fn results(case: &str) -> Vec<String> {
         Err(errors) => return errors.iter().map(|error| format!("{:?}: {error}", error.kind)).collect(),
     };
     let services = std::slice::from_ref(&service);
-    let digest = good(SMALL).shared_settings(services).services.0;
     let mut results = vec![
         serde_json::to_string(&service.definition()).unwrap(),
-        format!("digests {digest:016x} {:016x}", backends_digest(services)),
+        format!("digest {:016x}", backends_digest(services)),
     ];
     results.extend(unsupported_setting(services, [(2, [10, 0, 0, 2].into(), "0.1.0")].into_iter()));
     results.extend(warnings.iter().map(|warning| format!("{warning:#}")));

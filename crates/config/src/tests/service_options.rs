@@ -344,7 +344,7 @@ fn role_that_may_be_empty_needs_a_check_and_excludes_the_others() {
 fn members_must_agree_on_single_primary() {
     let digest = |line: &str| {
         let config = good(&file(&[&format!("{line}\nhealth = {{ kind = \"tcp\" }}")]));
-        config.shared_settings(&config.services).services
+        config.cluster_digests().backends
     };
     assert_ne!(digest("single_primary = true"), digest("primary_only = true"));
     assert_eq!(digest("single_primary = false"), digest(""));
@@ -356,9 +356,7 @@ fn each_new_setting_is_a_new_feature_and_changes_both_digests() {
         let backend = if lines.contains("backend") { "" } else { "backend = [{ address = \"10.0.2.21\" }]" };
         good(&file(&[&format!("{lines}\n{backend}")]))
     };
-    let digests = |config: &Config| {
-        [config.shared_settings(&config.services).services.0, config.cluster_digests().backends]
-    };
+    let digests = |config: &Config| config.cluster_digests().backends;
     let mut seen = Vec::new();
     for (lines, feature) in [
         ("affinity = \"none\"", None),
@@ -380,32 +378,30 @@ fn each_new_setting_is_a_new_feature_and_changes_both_digests() {
     ] {
         let config = config(lines);
         assert_eq!(config.services[0].new_features().collect::<Vec<_>>(), feature.as_slice(), "{lines}");
-        for digest in digests(&config) {
-            assert!(!seen.contains(&digest), "{lines}");
-            seen.push(digest);
-        }
+        assert!(!seen.contains(&digests(&config)), "{lines}");
+        seen.push(digests(&config));
     }
     let other_port = config(&nat("", &["address = \"10.0.2.21\", port = 81"]));
-    assert_ne!(digests(&other_port)[1], digests(&config(NAT))[1]);
+    assert_ne!(digests(&other_port), digests(&config(NAT)));
     assert_ne!(digests(&config(&format!("{NAT}\ndirect_clients = [\"10.0.9.9\"]"))), digests(&config(NAT)));
     let sources = |list: &str| digests(&config(&format!("allowed_sources = [{list}]")));
     assert_eq!(sources("\"10.0.0.1\", \"10.0.0.2\""), sources("\"10.0.0.2/32\", \"10.0.0.1\""));
 }
 
-/// The values are those of release 0.2, whose members compare them by gossip.
+/// The values are those of the previous release, whose members compare them by gossip.
 #[test]
 fn digests_without_new_settings_are_those_of_the_last_release() {
     let digests = |text: &str| {
         let config = good(text);
-        (config.shared_settings(&config.services).services.0, config.cluster_digests().backends)
+        config.cluster_digests().backends
     };
-    assert_eq!(digests(SMALL), (0xe801_a76d_e753_0904, 0x255f_98f8_1370_850b));
+    assert_eq!(digests(SMALL), 0x255f_98f8_1370_850b);
     // No release has had the role or a check's timeout in its digests.
     let role = "primary_only = true\nhealth = { kind = \"http\", timeout = \"5s\" }\n[[service.backend]]";
     assert_eq!(digests(&SMALL.replace("[[service.backend]]", role)), digests(SMALL));
     assert_eq!(
         digests(&SMALL.replace("192.0.2.1", "2001:db8::1").replace("ipip", "gue")),
-        (0xeb11_a3e2_7395_eb28, 0x1abf_cafb_015e_9b3a)
+        0x1abf_cafb_015e_9b3a
     );
 }
 

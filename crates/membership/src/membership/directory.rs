@@ -57,11 +57,7 @@ impl Directory {
         let config = Config {
             // A merge of the directory moves no records, so it may look for lost sites as often as a LAN does.
             timing: Timing { retry_down: lan.retry_down, hello_others: lan.hello_others, ..Timing::wan() },
-            shared: SharedSettings {
-                backup_site: Digest::default(),
-                services: Digest::default(),
-                ..site.config.shared.clone()
-            },
+            shared: SharedSettings { backup_site: Digest::default(), ..site.config.shared.clone() },
             resume: false,
             ..site.config.clone()
         };

@@ -1,7 +1,7 @@
 //! Peer discovery: the hello handshake, refusals, and rejoining after a partition.
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::VecDeque,
     net::{IpAddr, SocketAddr},
     time::{Duration, Instant},
 };
@@ -15,6 +15,7 @@ use crate::{
     cluster_signs::{ClusterSigns, Sign},
     config::SharedField,
     crypto::ENCRYPTION_OVERHEAD,
+    digest::Digest,
     event::{Event, Warning},
     identity::{self, Identity},
     incompatible_peers::Incompatibility,
@@ -55,8 +56,6 @@ pub(super) struct Joining {
     pub(super) awaits_checks_since: Option<Instant>,
     /// The number of hellos sent since a peer was last known.
     hellos_alone: u32,
-    /// The peers whose latest greeting admitted other services.
-    pub(super) admits_other_services: BTreeSet<SocketAddr>,
 }
 
 impl Joining {
@@ -76,7 +75,6 @@ impl Joining {
 impl Membership {
     pub(super) fn handle_hello(&mut self, now: Instant, from: SocketAddr, hello: &Greeting) {
         let peer = hello.identity;
-        self.note_tolerance(hello);
         self.joining.signs.record_greeting(now, from, hello.state);
         if self.refuses(&peer) {
             return self.handle_old_hello(now, hello);
@@ -121,7 +119,6 @@ impl Membership {
             return;
         }
         self.record_path(welcome.identity.id, GossipPath::BothWays);
-        self.note_tolerance(welcome);
         if let Some(field) = self.difference(welcome) {
             if !self.is_member(welcome.identity.id) {
                 self.record_incompatible(now, from, Incompatibility::Differs(field));
@@ -278,9 +275,10 @@ impl Membership {
             identity: self.identity(),
             state: self.state,
             shared: self.config.shared.clone(),
+            services: Digest::default(),
             timing: self.timing_digest,
             you,
-            admits_other_services: self.admits_other_services(),
+            admits_other_services: true,
         }
     }
 
@@ -314,9 +312,8 @@ impl Membership {
 
     fn difference(&self, greeting: &Greeting) -> Option<SharedField> {
         let timing = (greeting.timing != self.timing_digest).then_some(SharedField::Timing);
-        let ignores_services = greeting.admits_other_services && self.admits_other_services();
-        let field = self.config.shared.first_difference(&greeting.shared);
-        field.filter(|field| *field != SharedField::Services || !ignores_services).or(timing)
+        let release = (!greeting.admits_other_services).then_some(SharedField::Release);
+        release.or(self.config.shared.first_difference(&greeting.shared)).or(timing)
     }
 
     fn warn_shared(&mut self, id: MemberId, field: SharedField) {

@@ -91,7 +91,7 @@ impl Membership {
     pub(super) fn apply_push_pull(&mut self, now: Instant, bytes: &[u8]) -> Result<(), PushPullError> {
         self.catch_up(now);
         let message = PushPull::decode(bytes)?;
-        if !self.is_compatible(message.shared) && self.view.get(message.from.id).is_none() {
+        if message.shared != self.shared_digest && self.view.get(message.from.id).is_none() {
             return Err(PushPullError::Refused(message.from.id));
         }
         if self.frozen.is_some() || self.departed || message.from.id == self.config.id {

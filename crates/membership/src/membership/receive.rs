@@ -115,7 +115,7 @@ impl Membership {
         }
         self.crypto.accept(&mut decrypted);
         self.record_path(sender, GossipPath::InboundOnly);
-        let is_compatible = self.is_compatible(Digest(u64::from_be_bytes(digest)));
+        let is_compatible = Digest(u64::from_be_bytes(digest)) == self.shared_digest;
         if is_compatible {
             self.warned_shared.remove(&sender);
         }

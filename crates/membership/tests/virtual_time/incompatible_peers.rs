@@ -54,12 +54,12 @@ fn beside_a_cluster(odd: Config) -> (Cluster, usize) {
 fn both_sides_report_wrong_key_name_or_settings() {
     let other_key = Config { keys: KeyRing::new(vec![[1; 32]]).unwrap(), ..lan(9) };
     let other_name = Config { cluster: "other".to_owned(), ..lan(9) };
-    let mut other_services = lan(9);
-    other_services.shared.services = Digest(7);
+    let mut other_port = lan(9);
+    other_port.shared.handoff_port = Digest(7);
     for (odd, why) in [
         (other_key, Incompatibility::OtherKey),
         (other_name, Incompatibility::OtherCluster),
-        (other_services, Incompatibility::Differs(SharedField::Services)),
+        (other_port, Incompatibility::Differs(SharedField::HandoffPort)),
     ] {
         let (mut cluster, node) = beside_a_cluster(odd.clone());
         for _ in 0..8 {
@@ -148,7 +148,7 @@ fn joiner_with_new_settings_waits_for_rollout() {
     }
     cluster.run_until(10 * SECOND, Cluster::agrees).unwrap();
     let mut shared = lan(1).shared;
-    shared.services = Digest(7);
+    shared.handoff_port = Digest(7);
     // The member restarts with the new settings, is refused, and keeps retrying.
     cluster.kill(2);
     cluster.run_for(5 * SECOND);

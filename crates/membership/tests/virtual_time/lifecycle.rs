@@ -574,7 +574,7 @@ fn a_joiner_that_differs_is_refused_with_the_field_named() {
         (SharedField::HashSeed, |config| config.shared.hash_seed = Digest(1)),
         (SharedField::Scoring, |config| config.shared.scoring = Digest(1)),
         (SharedField::Rows, |config| config.shared.rows = Digest(1)),
-        (SharedField::Services, |config| config.shared.services = Digest(1)),
+        (SharedField::HandoffPort, |config| config.shared.handoff_port = Digest(1)),
         (SharedField::Timing, |config| config.timing.confirm_after = 3 * SECOND),
     ];
     for (field, change) in fields {
@@ -602,7 +602,7 @@ fn one_of_two_incompatible_joiners_is_refused() {
     let mut cluster = empty(1);
     cluster.add(lan(1)).unwrap();
     let mut wrong = lan(2);
-    wrong.shared.services = Digest(9);
+    wrong.shared.handoff_port = Digest(9);
     cluster.add(wrong).unwrap();
     cluster.run_for(8 * SECOND);
     assert_eq!(cluster.membership(0).unwrap().state(), MemberState::Active);
@@ -615,7 +615,7 @@ fn one_of_two_incompatible_joiners_is_refused() {
 fn members_stay_members_while_a_shared_setting_is_rolled_out() {
     let mut cluster = started(5, 1);
     let mut shared = lan(1).shared;
-    shared.services = Digest(7);
+    shared.handoff_port = Digest(7);
     for node in 0..3 {
         cluster.with(node, |membership, _| membership.set_shared(shared.clone()));
     }
@@ -625,7 +625,7 @@ fn members_stay_members_while_a_shared_setting_is_rolled_out() {
     // Halfway through the rollout, a hello eventually reveals the difference.
     assert!(emitted(&cluster, 0..5, |event| matches!(
         event,
-        Event::Warning(Warning::SharedDiffers { field: SharedField::Services, .. })
+        Event::Warning(Warning::SharedDiffers { field: SharedField::HandoffPort, .. })
     )));
     let differing = |cluster: &Cluster| {
         (0..5).map(|node| cluster.membership(node).unwrap().differing().count()).sum::<usize>()

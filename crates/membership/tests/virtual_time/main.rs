@@ -1,7 +1,6 @@
 //! Cluster tests on a simulated network, in virtual time. One binary links faster than several, and runs all tests in
 //! parallel.
 
-mod differing_services;
 mod failure_detection;
 mod incompatible_peers;
 mod invalid_datagrams;

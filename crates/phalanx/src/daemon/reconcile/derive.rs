@@ -113,7 +113,7 @@ impl Configuration {
             .with_peer_servers(file, Arc::clone(&sources.peer_servers));
         Self {
             sources: Arc::clone(sources),
-            shared_settings: file.shared_settings(&configured.services),
+            shared_settings: file.shared_settings(),
             placements: placements(file, &configured),
             restrictions: restrictions(file, &configured),
             has_member_servers: configured.outside_kubernetes().iter().any(|one| one.on_members.is_some()),

@@ -114,7 +114,7 @@ impl Advertisements {
             is_placed
                 && has_link
                 && peers().any(|peer| peer.vip(address).is_some_and(|vip| vip.agreed))
-                && !peers().any(|peer| peer.can_answer(address) || peer.routes(address) == Some(true))
+                && !peers().any(|peer| peer.can_answer(address) || peer.routes(address))
         })
     }
 
@@ -154,7 +154,7 @@ impl Advertisements {
         let mut offers =
             self.members.iter().filter(|peer| peer.id != local).filter_map(|peer| peer.offer.as_ref());
         offers.any(|offer| {
-            let is_gateway = |address| offer.gateways.as_ref().is_some_and(|all| all.contains_key(address));
+            let is_gateway = |address| offer.gateways.contains_key(address);
             offer.vips.iter().any(|(address, vip)| vip.l2 && !is_gateway(address))
         })
     }
@@ -361,7 +361,7 @@ impl Advertisements {
 
     /// Describes the VIPs that this member is configured to advertise, and that no member advertises.
     pub fn unadvertised(&self) -> Vec<(IpAddr, String)> {
-        // Versions before 0.3 do not publish their VIPs.
+        // A member whose offer has not been fetched may advertise them.
         if self.disabled || self.members.iter().any(|member| member.offer.is_none()) {
             return Vec::new();
         }
@@ -388,8 +388,8 @@ impl Advertisements {
         unadvertised
     }
 
-    /// Returns a VIP on which `member` has other services than this member, or none. It is `None` for versions before
-    /// 0.3, which do not publish their VIPs.
+    /// Returns a VIP on which `member` has other services than this member, or none. It is `None` until that
+    /// member's offer is fetched.
     pub fn vip_with_other_services(&self, member: MemberId) -> Option<IpAddr> {
         let (ours, theirs) = (&self.offer, self.member(member)?.offer.as_ref()?);
         let services = |offer: &Offer, address: &IpAddr| offer.vips.get(address).map(|vip| vip.services);

@@ -106,7 +106,7 @@ impl Advertiser {
             peerings: config.bgp.as_ref().map(|_| Peerings::default()),
             ..Inputs::default()
         };
-        let mut evaluator = Evaluator::new(config.member.id, inputs.services.clone());
+        let mut evaluator = Evaluator::new(config.member.id);
         let current = ArcSwap::from_pointee(evaluator.evaluate(&inputs));
         let state = State {
             started: Instant::now(),

@@ -19,20 +19,11 @@ pub(crate) fn elect<'a>(
     let eligible = members.filter(|member| member.eligible);
     let anchor = group.map_or(address, |group| group.anchor);
     let rank = |member: &Member| (score(anchor, member.id), member.id.0);
-    let is_old = |member: &Member| member.summary.is_none();
-    // Version 0.2 elects by the exception lists. If it wins that election it answers, whatever the others conclude.
-    // Otherwise it stays silent, and the others elect among themselves.
-    if eligible.clone().any(is_old) {
-        let by_exceptions = eligible.clone().filter(|member| member.answers_by_exceptions(address));
-        if let Some(old) = by_exceptions.max_by_key(|member| rank(member)).filter(|member| is_old(member)) {
-            return Some(old.id);
-        }
-    }
-    let candidates = eligible.filter(|member| !is_old(member) && member.can_answer(address));
+    let candidates = eligible.filter(|member| member.can_answer(address));
     let offered = |member: &Member| group.map(|group| group.offered_by(member.id));
     let routes_replies =
         |member: &Member| group.and(member.offer.as_ref()).map(|offer| !offer.lacks_default_route);
-    // A member that has the VIP without `backends = "members"` may be too old to read claims.
+    // A member that has the VIP without `backends = "members"` has no claim to compare.
     let all_claim =
         candidates.clone().all(|member| member.offer.is_none() || member.claim(address).is_some());
     let ranking = Ranking::among(candidates.clone().filter_map(|member| member.claim(address)));
@@ -64,11 +55,6 @@ mod tests {
 
     fn drained(id: u32) -> Member {
         member(id, Offer { drained: true, ..offer(VIPS, |_| true) })
-    }
-
-    /// Returns the member as version 0.2 publishes or sees it.
-    fn old(member: &Member) -> Member {
-        Member { summary: None, offer: None, ..member.clone() }
     }
 
     fn winners(members: &[Member]) -> Vec<Option<u32>> {
@@ -116,30 +102,9 @@ mod tests {
     #[test]
     fn drained_member_is_the_last_resort() {
         assert_eq!(winners(&[drained(1), able(2)]), [Some(2); VIPS as usize]);
-        assert_eq!(winners(&[drained(1), old(&able(2))]), [Some(2); VIPS as usize]);
         assert_eq!(
             winners(&[drained(1), member(2, offer(VIPS, |number| number > 0))])[..2],
             [Some(1), Some(2)]
-        );
-    }
-
-    #[test]
-    fn exactly_one_member_answers_beside_version_0_2() {
-        let kinds = |id| {
-            [able(id), drained(id), member(id, offer(VIPS, |n| n > 5)), member(id, offer(VIPS, |n| n > 99))]
-        };
-        for (one, two) in kinds(1).iter().flat_map(|one| kinds(2).map(|two| (one.clone(), two))) {
-            let members = [one, two, old(&able(3))];
-            let by_old = winners(&members.each_ref().map(old));
-            for ((new, old), number) in winners(&members).into_iter().zip(by_old).zip(0..) {
-                assert_eq!(new == Some(3), old == Some(3), "both versions agree on whether member 3 answers");
-                assert!(members[new.expect("a winner") as usize - 1].can_answer(address(number)));
-            }
-        }
-        assert_eq!(
-            winners(&[able(1), able(2)]),
-            winners(&[old(&able(1)), old(&able(2))]),
-            "an upgrade moves no VIP"
         );
     }
 }

@@ -31,7 +31,7 @@ impl BetterServed {
             peer.offer.as_ref().is_some_and(|offer| offer.with_healthy_backends.contains(&vip))
         };
         let mut peers = members.iter().filter(|peer| self.peers.contains(&peer.id) && peer.eligible);
-        peers.any(|peer| peer.routes(vip) == Some(true) && (is_healthy(peer) || !self.needs_healthy_backend))
+        peers.any(|peer| peer.routes(vip) && (is_healthy(peer) || !self.needs_healthy_backend))
     }
 }
 

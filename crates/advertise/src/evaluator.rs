@@ -93,7 +93,7 @@ pub(crate) struct Inputs {
 impl Inputs {
     /// Returns true if this member has servers, and no offer from one of its active peers.
     pub(crate) fn lacks_offers(&self, local: MemberId) -> bool {
-        let is_missing = |peer: &Member| peer.eligible && peer.summary.is_some() && peer.offer.is_none();
+        let is_missing = |peer: &Member| peer.eligible && peer.offer.is_none();
         !self.servers.is_empty() && self.members.iter().any(|member| member.id != local && is_missing(member))
     }
 
@@ -138,8 +138,6 @@ impl Inputs {
 #[derive(Debug)]
 pub(crate) struct Evaluator {
     local: MemberId,
-    /// The services that this member joined with. Members of 0.1 and 0.2 admit it only if they have the same.
-    initial: BTreeMap<IpAddr, Digest>,
     states: BTreeMap<IpAddr, VipState>,
     offer: Arc<Offer>,
     /// The addresses that this member has left to a peer because of their router.
@@ -153,10 +151,9 @@ pub(crate) struct Evaluator {
 type Verdicts = [Option<Result<(), Reason>>; 3];
 
 impl Evaluator {
-    pub(crate) fn new(local: MemberId, initial: BTreeMap<IpAddr, Digest>) -> Self {
+    pub(crate) fn new(local: MemberId) -> Self {
         Self {
             local,
-            initial,
             states: BTreeMap::new(),
             offer: Arc::default(),
             yielded: BTreeSet::new(),
@@ -170,7 +167,6 @@ impl Evaluator {
         self.states.retain(|address, _| {
             inputs.services.contains_key(address) || inputs.gateways.contains_key(address)
         });
-        self.initial.retain(|address, _| inputs.services.contains_key(address));
         let open = inputs.open.iter().filter_map(|(service, open)| open.then_some(*service)).collect();
         // The subnet may also be on an interface that the forwarder lacks.
         let is_on_link = |address: &&IpAddr| {
@@ -183,15 +179,15 @@ impl Evaluator {
             drained: inputs.drained,
             vips: BTreeMap::new(),
             open,
-            gateways: Some(inputs.gateways.clone()),
+            gateways: inputs.gateways.clone(),
             lacks_default_route: inputs.lacks_default_route,
             on_link: inputs.placements.keys().filter(is_on_link).copied().collect(),
             fitness: inputs.fitness,
             servers: ServerOffer::default(),
             hooks: inputs.hook_offers.clone(),
             residual_traffic: inputs.shutdown.map(|(_, packets_per_second)| packets_per_second),
-            routers: Some(self.routers.states()),
-            lossy: Some(inputs.lossy.iter().map(|peer| peer.0).collect()),
+            routers: self.routers.states(),
+            lossy: inputs.lossy.iter().map(|peer| peer.0).collect(),
             router_tests: inputs.routers.clone(),
             undecided: addresses().filter(|address| inputs.is_undecided(*address)).collect(),
             wavering: inputs.servers.iter().filter(|own| own.is_wavering).map(|own| own.service).collect(),
@@ -315,8 +311,9 @@ impl Evaluator {
     fn advance<'a>(&mut self, inputs: &'a Inputs, address: IpAddr, services: Option<Digest>) -> Facts<'a> {
         let backends = inputs.backends.get(&address).unwrap_or(&Backends::Up);
         let is_new = self.states.get(&address).is_none_or(|state| *state == VipState::New);
-        let awaited =
-            services.filter(|_| is_new).and_then(|services| self.awaited(inputs, address, services));
+        let awaited = services
+            .filter(|_| is_new)
+            .and_then(|services| Self::awaited(self.local, inputs, address, services));
         // A member that has not joined does not know the other members yet.
         let has_joined = inputs.members.iter().any(|member| member.id == self.local && member.active);
         let agreement = if has_joined && awaited.is_none() { VipEvent::Agreed } else { VipEvent::Disagreed };
@@ -338,7 +335,7 @@ impl Evaluator {
     fn link<'a>(&self, inputs: &'a Inputs, address: IpAddr) -> &'a Link {
         let is_guessing = || self.offer.vips.get(&address).is_some_and(|vip| vip.l2);
         let may_know = |peer: &Member| {
-            let is_undecided = peer.summary.is_some() && peer.vip(address).is_none() && !peer.defers();
+            let is_undecided = peer.vip(address).is_none() && !peer.defers();
             peer.id != self.local
                 && peer.active
                 && (peer.knows_lan_of(address) || is_undecided && !is_guessing())
@@ -350,17 +347,14 @@ impl Evaluator {
     }
 
     /// Returns an active member that lacks the services of a VIP, unless a peer already uses the VIP.
-    fn awaited(&self, inputs: &Inputs, address: IpAddr, services: Digest) -> Option<MemberId> {
-        let mut peers = inputs.members.iter().filter(|member| member.id != self.local && member.active);
+    fn awaited(local: MemberId, inputs: &Inputs, address: IpAddr, services: Digest) -> Option<MemberId> {
+        let mut peers = inputs.members.iter().filter(|member| member.id != local && member.active);
         if peers.clone().any(|peer| peer.vip(address).is_some_and(|vip| vip.agreed)) {
             return None;
         }
         let has_services = |peer: &Member| {
             peer.backends == inputs.backends_digest
-                || match peer.offer {
-                    Some(_) => peer.vip(address).is_some_and(|vip| vip.services == services),
-                    None => peer.summary.is_none() && self.initial.contains_key(&address),
-                }
+                || peer.vip(address).is_some_and(|vip| vip.services == services)
         };
         peers.find(|peer| !has_services(peer)).map(|peer| peer.id)
     }
@@ -389,20 +383,15 @@ impl Evaluator {
         };
         // Members that do not hear each other serve different neighbours, so each elects among those that it hears.
         let heard = members.iter().filter(|member| !unheard.contains(&member.id));
-        // Version 0.2 wins elections for VIPs that it does not have yet, and then nobody answers.
         let is_new = self.states.get(&address) == Some(&VipState::New);
-        let lacks_vip =
-            |member: &Member| is_new && member.summary.is_none() && member.backends != inputs.backends_digest;
         let waits = self.first_elections.waits(address);
-        let elected = elect(address, groups.of(address), heard.clone())
-            .filter(|id| !waits && !members.iter().any(|member| member.id == *id && lacks_vip(member)));
+        let elected = elect(address, groups.of(address), heard.clone()).filter(|_| !waits);
         let is_successor = |member: &&Member| member.id != self.local && member.eligible;
         let (answers, routes) = (elected == Some(self.local), route == Some(Ok(())) || bgp == Some(Ok(())));
         let is_last_to_answer = answers && !heard.filter(is_successor).any(|peer| peer.can_answer(address));
         let is_last_to_route =
-            routes && members.iter().filter(is_successor).all(|peer| peer.routes(address) == Some(false));
-        let routed_by =
-            members.iter().filter(|member| member.eligible && member.routes(address) == Some(true));
+            routes && members.iter().filter(is_successor).all(|peer| !peer.routes(address));
+        let routed_by = members.iter().filter(|member| member.eligible && member.routes(address));
         // All members may have a route to a VIP that only one of them serves.
         let is_standby = !self.offer.servers.holds(address)
             && inputs.servers.iter().any(|server| server.is_exclusive && server.service.address == address);
@@ -492,8 +481,7 @@ fn defer(
     path: Option<&RouterPath>,
     has_yielded: bool,
 ) {
-    let is_gateway = inputs.gateways.contains_key(&address);
-    let of_l2 = handicaps.of_l2(address, is_gateway, path, has_yielded);
+    let of_l2 = handicaps.of_l2(address, path, has_yielded);
     let better_served = inputs.better_served.get(&address).filter(|better| {
         better.is_routed(address, &inputs.members) || better.is_routed(address, &inputs.remote)
     });
@@ -531,7 +519,7 @@ pub(crate) fn service_digests(services: &[ServiceSpec]) -> BTreeMap<IpAddr, Dige
     let mut vips: BTreeMap<IpAddr, BTreeSet<Vec<u8>>> = BTreeMap::new();
     for service in services {
         let mut ports = [&[service.protocol.number()][..], &service.port.to_be_bytes()].concat();
-        // Peers compare the digest, so that of single ports must stay as earlier versions compute it. No protocol has
+        // Peers compare the digest, so that of single ports must not change. No protocol has
         // the number 0, which marks the end of a range.
         if service.last_port != service.port {
             ports.push(0);

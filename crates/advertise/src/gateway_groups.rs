@@ -34,17 +34,12 @@ pub(crate) struct Groups {
 }
 
 impl Groups {
-    /// There are no groups while a member of an earlier version takes part in the elections.
     pub(crate) fn new(members: &[Member]) -> Self {
         let eligible = || members.iter().filter(|member| member.eligible);
         let offers = || eligible().filter_map(|member| member.offer.as_ref());
         let mut all = Self::default();
-        if eligible().any(|member| member.summary.is_none()) || offers().any(|offer| offer.gateways.is_none())
-        {
-            return all;
-        }
         let (mut gateways, mut adjacent) = (BTreeSet::new(), BTreeMap::<IpAddr, BTreeSet<IpAddr>>::new());
-        for (gateway, vips) in offers().flat_map(|offer| offer.gateways.iter().flatten()) {
+        for (gateway, vips) in offers().flat_map(|offer| &offer.gateways) {
             gateways.insert(*gateway);
             adjacent.entry(*gateway).or_default().extend(vips);
             for vip in vips {

@@ -53,8 +53,7 @@ impl Advertisements {
 
     /// Returns the members of other sites that advertise a route to `address`.
     pub(crate) fn remote_routes(&self, address: IpAddr) -> impl Iterator<Item = MemberId> {
-        let routing =
-            self.remote.iter().filter(move |member| member.eligible && member.routes(address) == Some(true));
+        let routing = self.remote.iter().filter(move |member| member.eligible && member.routes(address));
         routing.map(|member| member.id)
     }
 

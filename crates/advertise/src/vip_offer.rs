@@ -1,7 +1,7 @@
 //! A member's *offer*, which lists the VIPs that it can advertise, and what this member knows of its peers' offers.
 //!
 //! An offer can have thousands of entries, so gossip carries only an [`OfferSummary`], and peers fetch the offer over
-//! QUIC. Gossip also carries the list of exceptions that version 0.2 elects by.
+//! QUIC. Gossip also carries a short list of exceptions, which counts until the offer is fetched.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::ServiceKey;
 use phalanx_membership::{Digest, MAX_EXCEPTIONS, MemberState, MemberView, OfferSummary};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
 use crate::Fitness;
 use crate::ServerState;
@@ -30,55 +30,55 @@ pub struct Offer {
     pub(crate) vips: BTreeMap<IpAddr, VipOffer>,
     /// The services that take no new connections, but have open ones in the member's flow table.
     pub(crate) open: BTreeSet<ServiceKey>,
-    /// `None` for version 0.3, which elects a member for each address separately, and ignores this field.
-    #[serde(deserialize_with = "absent_as_default")]
-    pub(crate) gateways: Option<Gateways>,
+    #[serde(with = "always_some")]
+    pub(crate) gateways: Gateways,
     /// The member can deliver NAT replies only to nearby clients, so it has a gateway only if no other member can.
-    #[serde(deserialize_with = "absent_as_default")]
     pub(crate) lacks_default_route: bool,
     /// The addresses of Kubernetes Services whose LAN the member knows or has yet to look for. It need not offer them.
-    #[serde(deserialize_with = "absent_as_default")]
     pub(crate) on_link: BTreeSet<IpAddr>,
     /// `None` without a Kubernetes controller.
-    #[serde(deserialize_with = "absent_as_default")]
     pub(crate) fitness: Option<Fitness>,
     /// The member's own servers.
-    #[serde(deserialize_with = "absent_as_default")]
     pub(crate) servers: ServerOffer,
     /// The VIPs for which the member has hooks.
-    #[serde(deserialize_with = "absent_as_default")]
     pub(crate) hooks: BTreeMap<IpAddr, HookOffer>,
-    /// Whether the router of each VIP and gateway that has one reaches the member. `None` before version 0.5.
-    #[serde(deserialize_with = "absent_as_default")]
-    pub(crate) routers: Option<BTreeMap<IpAddr, RouterState>>,
-    /// The IDs of the peers to which the member keeps losing packets. `None` before version 0.5.
-    #[serde(deserialize_with = "absent_as_default")]
-    pub(crate) lossy: Option<BTreeSet<u32>>,
+    /// Whether the router of each VIP and gateway that has one reaches the member.
+    #[serde(with = "always_some")]
+    pub(crate) routers: BTreeMap<IpAddr, RouterState>,
+    /// The IDs of the peers to which the member keeps losing packets.
+    #[serde(with = "always_some")]
+    pub(crate) lossy: BTreeSet<u32>,
     /// The packets per second that still arrive from clients, while the member waits for the routers to stop sending.
-    #[serde(deserialize_with = "absent_as_default")]
     pub(crate) residual_traffic: Option<u64>,
     /// The results from which the member has derived `routers`.
-    #[serde(deserialize_with = "absent_as_default")]
     pub(crate) router_tests: RouterTests,
     /// The addresses for which the member has yet to read its interfaces, or to check the backends.
-    #[serde(deserialize_with = "absent_as_default")]
     pub(crate) undecided: BTreeSet<IpAddr>,
     /// The services whose server on this member [is wavering](crate::OwnServer::is_wavering).
-    #[serde(deserialize_with = "absent_as_default")]
     pub(crate) wavering: BTreeSet<ServiceKey>,
-    /// With `owner_site = "local"`, the VIPs of several sites for which the member has a healthy backend. Since version 0.8.
-    #[serde(deserialize_with = "absent_as_default")]
+    /// With `owner_site = "local"`, the VIPs of several sites for which the member has a healthy backend.
     pub(crate) with_healthy_backends: BTreeSet<IpAddr>,
 }
 
 /// The floating gateways of NAT backends, each with the VIPs of its services.
 pub(crate) type Gateways = BTreeMap<IpAddr, BTreeSet<IpAddr>>;
 
-/// Reads a last field, which earlier versions do not send. Postcard reports its absence as an error.
-fn absent_as_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
-    deserializer: D,
-) -> Result<T, D::Error> {
-    Ok(T::deserialize(deserializer).unwrap_or_default())
+/// Encodes a field as an `Option` that is always `Some`, as version 0.9 expects.
+mod always_some {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
+
+    pub(super) fn serialize<T: Serialize, S: Serializer>(
+        value: &T,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.serialize_some(value)
+    }
+
+    pub(super) fn deserialize<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<T, D::Error> {
+        Option::deserialize(deserializer)?.ok_or_else(|| D::Error::custom("a field of the offer is absent"))
+    }
 }
 
 /// One VIP in an [`Offer`], the list of VIPs that a member can advertise.
@@ -106,7 +106,7 @@ impl Offer {
     }
 
     /// Returns the value of [`phalanx_membership::Metadata::answers`]. It is `None` if that format cannot express the
-    /// offer, so that version 0.2 never relies on this member for a VIP that it will not answer for.
+    /// offer, so that no peer relies on this member for a VIP that it will not answer for.
     pub fn exceptions(&self) -> Option<Vec<u32>> {
         let exceptions = || self.vips.iter().filter(|(_, vip)| !vip.l2);
         let count = exceptions().count();
@@ -128,7 +128,7 @@ pub(crate) struct Member {
     /// The digest of the member's services and their backends.
     pub(crate) backends: Digest,
     pub(crate) exceptions: Option<Vec<u32>>,
-    /// The gossiped summary of the VIPs that the member can advertise. `None` for versions before 0.3.
+    /// The gossiped summary of the VIPs that the member can advertise. `None` until its metadata is known.
     pub(crate) summary: Option<OfferSummary>,
     /// The list of VIPs that the member can advertise, as last fetched from it.
     pub(crate) offer: Option<Arc<Offer>>,
@@ -157,7 +157,7 @@ impl Member {
 
     /// Returns true if the member can be elected for any VIP.
     pub(crate) fn is_candidate(&self) -> bool {
-        self.eligible && self.summary.map_or(self.exceptions.is_some(), |offer| offer.answers_any)
+        self.eligible && self.summary.is_some_and(|offer| offer.answers_any)
     }
 
     pub(crate) fn is_drained(&self) -> bool {
@@ -175,24 +175,21 @@ impl Member {
 
     /// Returns whether the router of a VIP or gateway reaches the member, if the member knows of one.
     pub(crate) fn router(&self, address: IpAddr) -> Option<RouterState> {
-        self.offer.as_ref()?.routers.as_ref()?.get(&address).copied()
+        self.offer.as_ref()?.routers.get(&address).copied()
     }
 
     pub(crate) fn router_tests(&self, address: IpAddr) -> &[RouterTest] {
         self.offer.as_ref().and_then(|offer| offer.router_tests.get(&address)).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns true if the member publishes to which peers it keeps losing packets.
+    /// Returns true if it is known to which peers the member keeps losing packets.
     pub(crate) fn judges_peers(&self) -> bool {
-        self.offer.as_ref().is_some_and(|offer| offer.lossy.is_some())
+        self.offer.is_some()
     }
 
     /// Returns true if the member keeps losing packets to `peer`.
     pub(crate) fn accuses(&self, peer: MemberId) -> bool {
-        self.offer
-            .as_ref()
-            .and_then(|offer| offer.lossy.as_ref())
-            .is_some_and(|lossy| lossy.contains(&peer.0))
+        self.offer.as_ref().is_some_and(|offer| offer.lossy.contains(&peer.0))
     }
 
     /// Returns the member's claim to the VIP of a service on the members.
@@ -227,23 +224,20 @@ impl Member {
         self.vip(address).is_some_and(|vip| vip.l2) && !self.can_answer(address)
     }
 
-    /// Returns true if the member knows the VIP's LAN. Version 0.3 offers ARP and NDP only if it does.
+    /// Returns true if the member knows the VIP's LAN.
     pub(crate) fn knows_lan_of(&self, address: IpAddr) -> bool {
-        self.offer.as_ref().is_some_and(|offer| match offer.gateways {
-            Some(_) => offer.on_link.contains(&address),
-            None => offer.vips.get(&address).is_some_and(|vip| vip.l2),
-        })
+        self.offer.as_ref().is_some_and(|offer| offer.on_link.contains(&address))
     }
 
-    /// Returns true if version 0.2 takes the member for a candidate.
-    pub(crate) fn answers_by_exceptions(&self, address: IpAddr) -> bool {
+    /// Returns true if the gossiped exceptions say that the member can answer for the VIP.
+    fn answers_by_exceptions(&self, address: IpAddr) -> bool {
         self.exceptions.as_ref().is_some_and(|list| list.is_empty() || !list.contains(&vip_hash(address)))
     }
 
     /// Returns true if the member can answer ARP or NDP for the VIP. Until its latest offer is fetched, gossip counts
     /// as far as it goes, so that a failover does not wait for QUIC.
     pub(crate) fn can_answer(&self, address: IpAddr) -> bool {
-        let Some(summary) = self.summary else { return self.answers_by_exceptions(address) };
+        let Some(summary) = self.summary else { return false };
         let offered = self.vip(address).is_some_and(|vip| vip.l2);
         match (self.is_outdated(), &self.exceptions) {
             (false, _) => offered,
@@ -254,9 +248,9 @@ impl Member {
         }
     }
 
-    /// Returns whether the member has a route for the VIP, or `None` if its version does not report that.
-    pub(crate) fn routes(&self, address: IpAddr) -> Option<bool> {
-        self.summary.map(|_| self.vip(address).is_some_and(|vip| vip.route))
+    /// Returns true if the member's offer has a route for the VIP.
+    pub(crate) fn routes(&self, address: IpAddr) -> bool {
+        self.vip(address).is_some_and(|vip| vip.route)
     }
 }
 
@@ -308,19 +302,6 @@ pub(crate) mod tests {
             summary: Some(offer.summary()),
             offer: Some(Arc::new(offer)),
         }
-    }
-
-    #[test]
-    fn offers_of_version_0_3_and_of_this_one_are_mutually_readable() {
-        type Old = (u32, bool, BTreeMap<IpAddr, VipOffer>, BTreeSet<ServiceKey>);
-        let new = Offer { gateways: Some([(address(1), [address(0)].into())].into()), ..offer(2, |_| true) };
-        let bytes = postcard::to_stdvec(&new).unwrap();
-        assert_eq!(postcard::from_bytes(&bytes), Ok(new.clone()));
-        let old: Old = postcard::from_bytes(&bytes).unwrap();
-        assert_eq!(
-            postcard::from_bytes(&postcard::to_stdvec(&old).unwrap()),
-            Ok(Offer { gateways: None, ..new })
-        );
     }
 
     #[test]

@@ -22,7 +22,7 @@ impl Cluster {
                 refused_routes: Some(BTreeMap::new()),
                 ..Inputs::default()
             };
-            (Evaluator::new(MemberId(id), inputs.services.clone()), inputs)
+            (Evaluator::new(MemberId(id)), inputs)
         };
         let mut cluster = Self((1..=count).map(start).collect());
         cluster.settle();
@@ -104,7 +104,7 @@ fn joiner_withholds_a_vip_until_it_has_its_peers_offers() {
     assert_eq!(differing, [Some(address(1)); 2]);
     let (_, mut inputs) = cluster.0.remove(0);
     inputs.members[1].offer = None;
-    let joined = Evaluator::new(MemberId(1), inputs.services.clone()).evaluate(&inputs);
+    let joined = Evaluator::new(MemberId(1)).evaluate(&inputs);
     assert!(!joined.vips[&address(1)].advertised);
 }
 
@@ -116,7 +116,7 @@ fn vip_in_use_survives_differing_services() {
     cluster.reload(2, &[]);
     assert_eq!(cluster.advertisers(0), (1, 2));
     // A restarted member learns from its peers that the VIP is in use.
-    cluster.0[0].0 = Evaluator::new(MemberId(1), BTreeMap::new());
+    cluster.0[0].0 = Evaluator::new(MemberId(1));
     assert_eq!(cluster.advertisers(0), (1, 2));
 }
 
@@ -128,24 +128,6 @@ fn removed_vip_is_new_when_it_returns() {
     cluster.settle();
     cluster.reload(1, &[(0, 80)]);
     assert_eq!(cluster.advertisers(0), (0, 0));
-}
-
-#[test]
-fn version_0_2_has_a_new_vip_once_its_backends_are_equal() {
-    let mut cluster = Cluster::new(2);
-    cluster.reload(1, &[(0, 80), (1, 80)]);
-    let (mut evaluator, mut inputs) = cluster.0.remove(0);
-    evaluator.states.clear();
-    inputs.members[1] = Member { summary: None, offer: None, ..inputs.members[1].clone() };
-    let mut routed = |inputs: &Inputs| {
-        let all = evaluator.evaluate(inputs);
-        assert!(all.vips.values().all(|vip| !vip.irreplaceable), "the old member may have routes");
-        assert!(all.vips.values().all(|vip| vip.elected.is_some() == vip.advertised));
-        all.offer.vips.values().map(|vip| vip.route).collect::<Vec<_>>()
-    };
-    assert_eq!(routed(&inputs), [true, false]);
-    inputs.members[1].backends = inputs.backends_digest;
-    assert_eq!(routed(&inputs), [true, true]);
 }
 
 #[test]
@@ -230,19 +212,6 @@ fn members_whose_files_differ_agree_on_the_group() {
 }
 
 #[test]
-fn addresses_are_elected_separately_beside_version_0_3() {
-    let mut cluster = nat_cluster();
-    let (evaluator, inputs) = &mut cluster.0[0];
-    let old = Offer { gateways: None, ..Offer::clone(inputs.members[2].offer.as_ref().expect("an offer")) };
-    inputs.members[2] = member(3, old);
-    let own = evaluator.evaluate(inputs);
-    for number in 0..10 {
-        assert_eq!(own.elected(address(number)), elect(address(number), None, own.members.iter()));
-    }
-    assert!(holders(&[own]).len() > 1);
-}
-
-#[test]
 fn disabled_members_advertise_neither_vips_nor_gateways() {
     let mut cluster = Cluster::new(2);
     for id in [1, 2] {
@@ -298,7 +267,7 @@ fn service_digest_depends_only_on_protocols_and_ports() {
     let single = service_digests(std::slice::from_ref(&web));
     assert!(single != both && single != service_digests(&[range]));
     let [high, low] = web.port.to_be_bytes();
-    assert_eq!(single[&web.address], Digest::of(&[6, high, low]), "as earlier versions compute it");
+    assert_eq!(single[&web.address], Digest::of(&[6, high, low]), "as the previous release computes it");
 }
 
 #[test]

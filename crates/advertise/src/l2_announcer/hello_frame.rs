@@ -14,7 +14,6 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use phalanx_flow::MemberId;
 use phalanx_membership::Digest;
-use phalanx_membership::Release;
 
 use super::packets::{self, Mac};
 
@@ -41,7 +40,7 @@ pub(crate) struct Hello {
     pub(crate) member: MemberId,
     /// The members whose hello frames the sender receives on this LAN.
     pub(crate) hears: MemberSet,
-    /// The sender is not active yet. Version 0.3 never says so.
+    /// The sender is not active yet.
     pub(crate) is_starting: bool,
 }
 
@@ -91,7 +90,7 @@ pub(super) fn append_port_macs(frame: &mut Vec<u8>, own: Mac, ports: &[Mac]) {
     frame.extend(macs.as_flattened());
 }
 
-/// Returns the MAC addresses that a hello lists. Versions before 0.9 list none.
+/// Returns the MAC addresses that a hello lists.
 pub(super) fn listed_macs(packet: &[u8]) -> &[Mac] {
     let Some((count, rest)) = packet.get(FIXED_BYTES + 1..).and_then(<[u8]>::split_first) else { return &[] };
     rest.as_chunks().0.get(..usize::from(*count).min(MAX_ADDRESSES)).unwrap_or_default()
@@ -121,11 +120,6 @@ impl FromIterator<MemberId> for MemberSet {
 
 const fn bit(member: MemberId) -> u128 {
     1 << (member.0 % u128::BITS)
-}
-
-/// Returns true if a member of this software version sends hellos.
-pub(super) fn is_sent_by(version: &str) -> bool {
-    Release::of(version).is_some_and(|release| release >= Release::V0_3)
 }
 
 #[cfg(test)]
@@ -180,11 +174,5 @@ mod tests {
             Hello { cluster: 7, member: MemberId(1), hears: MemberSet::default(), is_starting: false };
         let frame = hello.frame([2; 6], "2001:db8::11".parse().ok());
         assert_eq!(packets::parse_arp(&frame[14..]), Some(packets::Parsed::default()));
-    }
-
-    #[test]
-    fn releases_before_0_3_send_no_hellos() {
-        assert!(["0.3.0", "0.10.1", "1.0.0-rc.1", env!("CARGO_PKG_VERSION")].into_iter().all(is_sent_by));
-        assert!(!["0.1.0", "0.2.9", "", "x"].into_iter().any(is_sent_by));
     }
 }

@@ -102,7 +102,7 @@ fn restarted_member_takes_no_vip_before_it_has_the_offers_of_its_peers() {
     let mut cluster = with_priorities(&[150, 100], false);
     cluster.settle();
     let (evaluator, inputs) = &mut cluster.0[0];
-    *evaluator = Evaluator::new(MemberId(1), inputs.services.clone());
+    *evaluator = Evaluator::new(MemberId(1));
     inputs.members[1].offer = None;
     assert_eq!(evaluator.evaluate(inputs).has(address(0)), None);
     assert!(!evaluator.offer.servers.holds(address(0)));

@@ -18,7 +18,6 @@ mod sites;
 mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -103,8 +102,6 @@ pub struct Override {
     pub ends: Option<Instant>,
     /// When the remaining connections of a drained backend are reset.
     pub resets: Option<Instant>,
-    /// See [`WireIdentity`].
-    is_inferred: bool,
     /// See [`Self::weight`].
     replaced: Option<ReplacedWeight>,
 }
@@ -166,15 +163,6 @@ pub struct Overrides {
     polled_at: Option<Instant>,
 }
 
-/// The result of [`Overrides::merge`].
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct Merged {
-    /// The subjects whose override changed.
-    pub changed: Vec<Subject>,
-    /// Active overrides from a member of version 0.2 that were ignored, because no service is known by their name.
-    pub unresolved: Vec<(String, IpAddr)>,
-}
-
 impl Overrides {
     /// Sets the identities and names of the configured services.
     pub fn set_services(&mut self, services: impl IntoIterator<Item = (ServiceKey, String)>) {
@@ -213,7 +201,7 @@ impl Overrides {
     /// above that of the record it replaces, and so is no time of day.
     pub fn set_yielding(&mut self, now: Instant, member: MemberId, request: OverrideRequest) {
         let replaced = self.records.get(&request.subject).map_or(0, |record| record.version.at_ms);
-        // `merge` relies on distinct versions.
+        // A replaced weight names its drain by the version, and 0.9 merges only distinct ones.
         let taken: BTreeSet<Version> = self.records.values().map(|record| record.version).collect();
         let mut versions =
             (replaced.saturating_add(1)..=u64::MAX).map(|at_ms| Version { at_ms, member: member.0 });
@@ -241,57 +229,33 @@ impl Overrides {
             author,
             ends: lasts.map(after),
             resets: deadline.map(after),
-            is_inferred: false,
         };
         self.records.insert(subject, record);
         self.evict(now);
     }
 
-    /// Merges another member's records. For each subject, the record with the higher version wins.
-    pub fn merge(&mut self, now: Instant, mut received: WireOverrides) -> Merged {
+    /// Merges another member's records. For each subject, the record with the higher version wins. Returns the subjects
+    /// whose override has changed.
+    pub fn merge(&mut self, now: Instant, mut received: WireOverrides) -> Vec<Subject> {
         let mut changed = self.merge_blocks(now, std::mem::take(&mut received.blocks));
         changed.extend(self.merge_sites(now, std::mem::take(&mut received.sites)));
         let replaced_weights = std::mem::take(&mut received.replaced_weights);
-        let mut merged = Merged { changed, ..Merged::default() };
         for (record, identity, port) in received.into_entries() {
             let WireOverride { subject, version, word: value, author, ends_in_ms, resets_in_ms } = record;
             let name = if let WireSubject::Backend(service, _) = &subject { service.len() } else { 0 };
             if name > MAX_NAME || author.len() > MAX_NAME {
                 continue;
             }
-            // A member of version 0.2 sends only a service's name, from which its identity must be inferred.
-            let (subject, is_inferred) = match (subject, identity) {
-                (WireSubject::Member(id), _) => (Subject::Member(id), false),
-                (WireSubject::Backend(name, address), Some(WireIdentity { service, is_inferred })) => {
+            let subject = match (subject, identity) {
+                (WireSubject::Member(id), _) => Subject::Member(id),
+                (WireSubject::Backend(name, address), Some(WireIdentity { service, .. })) => {
                     self.names.learn(service, &name);
-                    (Subject::Backend(service, BackendKey { address, port }), is_inferred)
+                    Subject::Backend(service, BackendKey { address, port })
                 }
-                (WireSubject::Backend(name, address), None) => {
-                    let Some(service) = self.names.resolve(&name) else {
-                        let is_active = value != OverrideValue::File && ends_in_ms != Some(0);
-                        if is_active && self.subject_of(version, address.into()).is_none() {
-                            merged.unresolved.push((name, address));
-                        }
-                        continue;
-                    };
-                    (Subject::Backend(service, address.into()), true)
-                }
+                (WireSubject::Backend(..), None) => continue,
             };
-            if let Some(known) = self.records.get_mut(&subject).filter(|known| known.version >= version) {
-                // The same version with an explicit identity confirms an inferred one.
-                known.is_inferred &= is_inferred || known.version > version;
+            if self.records.get(&subject).is_some_and(|known| known.version >= version) {
                 continue;
-            }
-            // One command yields one version. If another service's record has this version, a name was resolved in two
-            // ways, and only an explicit identity replaces an inferred one.
-            if let Subject::Backend(_, backend) = subject
-                && let Some(other) = self.subject_of(version, backend)
-            {
-                if is_inferred || self.records.get(&other).is_some_and(|other| !other.is_inferred) {
-                    continue;
-                }
-                self.records.remove(&other);
-                merged.changed.push(other);
             }
             let after = |ms| self.deadline(now, ms);
             let record = Override {
@@ -300,23 +264,19 @@ impl Overrides {
                 author,
                 ends: ends_in_ms.map(after),
                 resets: resets_in_ms.map(after),
-                is_inferred,
                 replaced: None,
             };
             self.records.insert(subject.clone(), record);
-            merged.changed.push(subject);
+            changed.push(subject);
         }
         self.merge_replaced_weights(now, replaced_weights);
         self.evict(now);
         // A peer may still have a block's record that was evicted here.
-        merged
-            .changed
-            .retain(|subject| !matches!(subject, Subject::Block(_)) || self.records.contains_key(subject));
-        merged
+        changed.retain(|subject| !matches!(subject, Subject::Block(_)) || self.records.contains_key(subject));
+        changed
     }
 
-    /// Returns all records in the form that members exchange. A renamed service's records appear under both names,
-    /// because a member of version 0.2 may have either.
+    /// Returns all records in the form that members exchange.
     pub fn to_wire(&self, now: Instant) -> WireOverrides {
         let left = |at: Instant| at.saturating_duration_since(now).as_millis() as u64;
         let mut wire =
@@ -352,16 +312,12 @@ impl Overrides {
                     continue;
                 }
             };
-            let identity = WireIdentity { service, is_inferred: record.is_inferred };
-            let named = |name: &str| encode(WireSubject::Backend(name.to_owned(), address));
-            // A NAT backend goes into a list of its own, or a version without NAT would apply the override to every
-            // port of the address.
+            let identity = WireIdentity { service, is_inferred: false };
+            let record = encode(WireSubject::Backend(self.names.name(service).to_owned(), address));
             if let Some(port) = port {
-                wire.nat.push(WireNatOverride { record: named(self.names.name(service)), identity, port });
-                continue;
-            }
-            for name in std::iter::once(self.names.name(service)).chain(self.names.alias(service)) {
-                wire.records.push(named(name));
+                wire.nat.push(WireNatOverride { record, identity, port });
+            } else {
+                wire.records.push(record);
                 wire.identities.push(Some(identity));
             }
         }
@@ -441,15 +397,6 @@ impl Overrides {
         } else {
             now + Duration::from_millis(left_ms).min(MAX_DURATION)
         }
-    }
-
-    /// Finds the record of a backend, in any service, that has this version.
-    fn subject_of(&self, version: Version, backend: BackendKey) -> Option<Subject> {
-        let same_version = self.records.iter().filter(|(_, record)| record.version == version);
-        same_version
-            .map(|(subject, _)| subject)
-            .find(|one| matches!(one, Subject::Backend(_, at) if *at == backend))
-            .cloned()
     }
 
     /// Forgets the names of the services that are neither configured nor the subject of a record.

@@ -355,13 +355,6 @@ impl Actions<'_> {
         match (order.member, &order.backend) {
             (Some(id), None) if order.service.is_none() => {
                 let member = name_lookup::member(&self.cluster, id)?;
-                if self.exchange.is_unsupported_by(member.id) {
-                    return Err(Refusal::Conflict(format!(
-                        "{} runs version {}, which does not support overrides; set member.weight in its configuration file and reload",
-                        self.name_of(member.id),
-                        member.metadata.version
-                    )));
-                }
                 Ok(Target::Member(member.id))
             }
             (None, Some(backend)) => {

@@ -39,8 +39,7 @@ impl Overrides {
             }
             let value = if is_blocked { OverrideValue::Block } else { OverrideValue::File };
             let ends = ends_in_ms.map(|ms| self.deadline(now, ms));
-            let record =
-                Override { version, value, author, ends, resets: None, is_inferred: false, replaced: None };
+            let record = Override { version, value, author, ends, resets: None, replaced: None };
             self.records.insert(subject.clone(), record);
             changed.push(subject);
         }
@@ -99,13 +98,13 @@ mod tests {
         sender.set_services([(WEB, "web".to_owned())]);
         set(&mut sender, Subject::Block(block(1)), OverrideValue::Block, Some(2 * MINUTE));
         let old = sender.to_wire(now);
-        assert!(old.records.is_empty() && old.nat.is_empty(), "earlier releases read these lists");
+        assert!(old.records.is_empty() && old.nat.is_empty(), "a block has a list of its own");
         receiver.merge(now, old.clone().aged(60_000));
         assert_eq!((active(&receiver, now), receiver.service_name(WEB)), (vec![block(1)], "web"));
         assert_eq!(active(&receiver, now + MINUTE + MINUTE / 2), []);
 
         set(&mut receiver, Subject::Block(block(1)), OverrideValue::File, None);
-        assert_eq!(receiver.merge(now, old).changed, []);
+        assert_eq!(receiver.merge(now, old), []);
         sender.merge(now, receiver.to_wire(now));
         assert_eq!(active(&sender, now), []);
     }
@@ -126,6 +125,6 @@ mod tests {
             (MAX_BLOCK_RECORDS, vec![block(0)])
         );
         assert!(overrides.latest(&Subject::Member(3)).is_some());
-        assert_eq!(overrides.merge(now, flood).changed, [], "the evicted records are no news");
+        assert_eq!(overrides.merge(now, flood), [], "the evicted records are no news");
     }
 }

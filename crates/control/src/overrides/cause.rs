@@ -1,7 +1,6 @@
 //! Tells the overrides that members set by themselves from those of operators.
 //!
-//! The wire and the state directory carry the cause as a reserved author, which version 0.4 reads too. A provisional
-//! drain has an author of its own, so that it stays provisional when an older member passes it on.
+//! The wire and the state directory carry the cause as a reserved author. A provisional drain has an author of its own.
 
 use super::{MAX_NAME, Override};
 

@@ -4,14 +4,13 @@
 //! update was missed.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_flow::MemberId;
 use phalanx_forwarder::{BackendKey, ServiceKey};
 
-use super::{Due, Merged, OverrideRequest, Overrides, Subject, WireOverrides};
+use super::{Due, OverrideRequest, Overrides, Subject, WireOverrides};
 use crate::peer_replies::NoReply;
 
 /// The interval of the periodic exchange, which goes to one peer at a time.
@@ -26,8 +25,6 @@ pub enum OverrideEvent {
     Replaced(Subject),
     /// This backend's drain deadline has passed.
     DeadlineReached(Subject),
-    /// A member of version 0.2 has an override for this service name and backend, which this member cannot resolve.
-    Unresolved(String, IpAddr),
 }
 
 /// A member's overrides, and the state of their exchange with its peers (sans-io).
@@ -39,10 +36,6 @@ pub enum OverrideEvent {
 pub struct OverrideExchange {
     overrides: Arc<Overrides>,
     connected: BTreeSet<MemberId>,
-    /// Members whose version does not support overrides.
-    unsupported: BTreeSet<MemberId>,
-    /// The ignored overrides of version 0.2 that were last reported.
-    unresolved: Vec<(String, IpAddr)>,
     turn: usize,
     exchanged_at: Option<Instant>,
     due: BTreeSet<MemberId>,
@@ -62,14 +55,8 @@ impl OverrideExchange {
         &self.overrides
     }
 
-    /// Returns true if the member's version does not support overrides.
-    pub fn is_unsupported_by(&self, member: MemberId) -> bool {
-        self.unsupported.contains(&member)
-    }
-
-    /// Handles a new connection to `peer`, which may have been upgraded since the last one.
+    /// Handles a new connection to `peer`.
     pub fn handle_connected(&mut self, peer: MemberId) {
-        self.unsupported.remove(&peer);
         self.connected.insert(peer);
         self.due.insert(peer);
     }
@@ -86,15 +73,7 @@ impl OverrideExchange {
         }
         let overrides = Arc::make_mut(&mut self.overrides);
         let before: BTreeSet<Subject> = overrides.active(now).map(|(subject, _)| subject.clone()).collect();
-        let Merged { changed, unresolved } = overrides.merge(now, received);
-        // Every exchange repeats the unresolved overrides, so only a change is reported.
-        if !unresolved.is_empty() && unresolved != self.unresolved {
-            let events = unresolved
-                .iter()
-                .map(|(service, backend)| OverrideEvent::Unresolved(service.clone(), *backend));
-            self.events.extend(events);
-            self.unresolved = unresolved;
-        }
+        let changed = overrides.merge(now, received);
         self.events.extend((!changed.is_empty()).then_some(OverrideEvent::Changed));
         // A starting member also receives expired and cleared overrides, which replace nothing.
         let replaced =
@@ -102,12 +81,10 @@ impl OverrideExchange {
         self.events.extend(replaced.map(OverrideEvent::Replaced));
     }
 
-    /// Handles the result of sending the overrides to `peer`.
-    pub fn handle_reply(&mut self, now: Instant, peer: MemberId, reply: Result<WireOverrides, NoReply>) {
-        match reply {
-            Ok(received) => self.handle_request(now, received),
-            Err(NoReply::Unsupported) => drop(self.unsupported.insert(peer)),
-            Err(NoReply::Silent(_)) => {}
+    /// Handles the result of sending the overrides to a peer. The periodic exchange makes up for a failure.
+    pub fn handle_reply(&mut self, now: Instant, reply: Result<WireOverrides, NoReply>) {
+        if let Ok(received) = reply {
+            self.handle_request(now, received);
         }
     }
 
@@ -129,7 +106,7 @@ impl OverrideExchange {
             Due::Resets => Some(OverrideEvent::DeadlineReached(subject)),
             Due::StopsResetting => None,
         }));
-        let peers: Vec<MemberId> = self.connected.difference(&self.unsupported).copied().collect();
+        let peers: Vec<MemberId> = self.connected.iter().copied().collect();
         if !peers.is_empty() && self.exchanged_at.is_none_or(|at| now.duration_since(at) >= EXCHANGE_EVERY) {
             self.exchanged_at = Some(now);
             self.turn = self.turn.wrapping_add(1);
@@ -140,8 +117,6 @@ impl OverrideExchange {
     /// Sets the identities and names of the configured services.
     pub fn set_services(&mut self, services: impl IntoIterator<Item = (ServiceKey, String)>) {
         Arc::make_mut(&mut self.overrides).set_services(services);
-        // Members of version 0.2 match overrides by name, so they need the new names, and theirs may now resolve.
-        self.share();
     }
 
     /// See [`Overrides::set_backends`].
@@ -232,20 +207,16 @@ mod tests {
     }
 
     #[test]
-    fn periodic_exchange_rotates_and_skips_old_members_until_they_reconnect() {
+    fn periodic_exchange_rotates() {
         let now = crate::test_epoch();
         let mut exchange = drained(now, None);
         let peers = [2, 3, 4].map(MemberId);
         peers.iter().for_each(|peer| exchange.handle_connected(*peer));
         assert_eq!(exchange.poll_peers(), peers);
-        exchange.handle_reply(now, peers[0], Err(NoReply::Unsupported));
-        exchange.handle_reply(now, peers[1], Err(NoReply::Silent(String::new())));
         let asked = [0, 0, 1, 2].map(|round| {
             exchange.handle_timeout(now + EXCHANGE_EVERY * round);
             exchange.poll_peers()
         });
-        assert_eq!(asked, [&peers[2..], &[], &peers[1..2], &peers[2..]]);
-        exchange.handle_connected(peers[0]);
-        assert!(!exchange.is_unsupported_by(peers[0]));
+        assert_eq!(asked, [&peers[1..2], &[], &peers[2..], &peers[..1]]);
     }
 }

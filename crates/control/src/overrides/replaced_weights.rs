@@ -1,6 +1,6 @@
 //! A drain remembers the weight that it replaces, so that the weight can return afterwards.
 //!
-//! The weight returns as an ordinary record, which members before 0.8 understand too.
+//! The weight returns as an ordinary record.
 
 use std::time::{Duration, Instant};
 
@@ -64,8 +64,7 @@ impl Overrides {
         subjects
     }
 
-    /// Adds the received weights to the drains that replaced them. A member before 0.8 passes a drain on without its
-    /// weight, so the weight may arrive in a later exchange.
+    /// Adds the received weights to the drains that replaced them. A drain that is known already gets its weight too.
     pub(super) fn merge_replaced_weights(&mut self, now: Instant, mut received: Vec<WireReplacedWeight>) {
         received.sort_unstable_by_key(|one| one.drain);
         let drains = self.records.values_mut().filter(|record| record.value == OverrideValue::Drain);
@@ -154,7 +153,7 @@ mod tests {
             after(now, &[(Weight(5), None), (Drain, Some(10))]).overrides().to_wire(now).aged(60_000);
         let mut member = OverrideExchange::default();
         member.handle_request(now, WireOverrides { replaced_weights: Vec::new(), ..stored.clone() });
-        assert_eq!(value_at(&mut member, now), None, "a member before 0.8 has passed it on");
+        assert_eq!(value_at(&mut member, now), None, "the drain has arrived without its weight");
         member.handle_request(now, stored);
         while member.poll_event().is_some() {}
         assert_eq!(value_at(&mut member, now), Some(Weight(5)));

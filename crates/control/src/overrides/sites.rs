@@ -29,8 +29,7 @@ impl Overrides {
             }
             let value = if is_drained { OverrideValue::Drain } else { OverrideValue::File };
             let ends = ends_in_ms.map(|ms| self.deadline(now, ms));
-            let record =
-                Override { version, value, author, ends, resets: None, is_inferred: false, replaced: None };
+            let record = Override { version, value, author, ends, resets: None, replaced: None };
             self.records.insert(subject.clone(), record);
             changed.push(subject);
         }
@@ -62,12 +61,12 @@ mod tests {
         let (mut sender, mut receiver) = (Overrides::default(), Overrides::default());
         set(&mut sender, OverrideValue::Drain, Some(2 * minute));
         let old = sender.to_wire(now);
-        assert!(old.records.is_empty() && !old.is_empty(), "earlier releases read the first list");
+        assert!(old.records.is_empty() && !old.is_empty(), "a site has a list of its own");
         receiver.merge(now, old.clone().aged(60_000));
         assert!(receiver.is_site_drained(now, "oslo") && !receiver.is_site_drained(now, "paris"));
         assert_eq!(receiver.drained_sites(now + minute).count(), 0);
         set(&mut receiver, OverrideValue::File, None);
-        assert_eq!(receiver.merge(now, old).changed, []);
+        assert_eq!(receiver.merge(now, old), []);
         sender.merge(now, receiver.to_wire(now));
         assert!(!sender.is_site_drained(now, "oslo"));
     }

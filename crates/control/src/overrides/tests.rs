@@ -40,7 +40,7 @@ fn conflicting_overrides_converge_in_any_order() {
         assert_eq!(value(one, now), Some(OverrideValue::Weight(7)), "{index}");
     }
     assert_eq!(all[0].to_wire(now), all[2].to_wire(now));
-    assert_eq!(all[1].merge(now, received[0].clone()).changed, [], "an older version changes nothing");
+    assert_eq!(all[1].merge(now, received[0].clone()), [], "an earlier record changes nothing");
 }
 
 #[test]
@@ -50,12 +50,12 @@ fn later_override_wins_despite_a_slow_clock() {
     set(&mut ahead, now, 1_000_000, 9, OverrideValue::Drain);
     late.merge(now, ahead.to_wire(now));
     set(&mut late, now, 5, 1, OverrideValue::File);
-    assert_eq!(ahead.merge(now, late.to_wire(now)).changed, [backend()]);
+    assert_eq!(ahead.merge(now, late.to_wire(now)), [backend()]);
     assert_eq!((value(&ahead, now), value(&late, now)), (None, None));
     // A member that was away still has the old override, and must not revive it.
     let mut away = Overrides::default();
     set(&mut away, now, 1_000_000, 9, OverrideValue::Drain);
-    assert_eq!(late.merge(now, away.to_wire(now)).changed, []);
+    assert_eq!(late.merge(now, away.to_wire(now)), []);
     assert_eq!(value(&late, now), None);
 }
 
@@ -130,7 +130,7 @@ fn faulty_peer_cannot_exhaust_memory_or_evict_active_overrides() {
     assert_eq!(overrides.records.len(), MAX_RECORDS);
     assert_eq!(value(&overrides, now), Some(OverrideValue::Drain));
     let records = vec![received(9999, OverrideValue::Drain, &"a".repeat(65))];
-    assert_eq!(overrides.merge(now, WireOverrides { records, ..WireOverrides::default() }).changed, []);
+    assert_eq!(overrides.merge(now, WireOverrides { records, ..WireOverrides::default() }), []);
     // The version timestamp is saturated, which must not panic.
     set(&mut overrides, now, 2, 1, OverrideValue::File);
 }
@@ -153,11 +153,6 @@ fn drained(now: Instant) -> Overrides {
     overrides
 }
 
-/// Returns the records as a member of version 0.2 relays them.
-fn legacy(overrides: &Overrides, now: Instant) -> WireOverrides {
-    WireOverrides { identities: Vec::new(), ..overrides.to_wire(now) }
-}
-
 fn subjects(overrides: &Overrides, now: Instant) -> Vec<Subject> {
     overrides.active(now).map(|(subject, _)| subject.clone()).collect()
 }
@@ -170,8 +165,6 @@ fn override_follows_the_identity_whatever_the_receiver_calls_it() {
         receiver.merge(now, sender.to_wire(now));
         assert_eq!(subjects(&receiver, now), [backend()], "{names:?}");
         assert_eq!(receiver.describe(&backend()), format!("backend 10.0.2.21 of service {}", names[0]));
-        // A copy that passed through a member of version 0.2 changes nothing.
-        assert_eq!(receiver.merge(now, legacy(&sender, now)), Merged::default());
         set(&mut receiver, now, 2, 2, OverrideValue::File);
         sender.merge(now, receiver.to_wire(now));
         assert_eq!(subjects(&sender, now), []);
@@ -179,47 +172,7 @@ fn override_follows_the_identity_whatever_the_receiver_calls_it() {
 }
 
 #[test]
-fn legacy_record_is_resolved_by_the_current_or_the_previous_name() {
-    let now = crate::test_epoch();
-    let mut renamed = member(["web", "api"]);
-    rename(&mut renamed, ["shop", "api"]);
-    for mut receiver in [member(["web", "api"]), renamed] {
-        assert_eq!(receiver.merge(now, legacy(&drained(now), now)).changed, [backend()]);
-    }
-    // A member that never knew the name reports the record.
-    let merged = member(["shop", "api"]).merge(now, legacy(&drained(now), now));
-    assert_eq!(
-        (merged.changed, merged.unresolved),
-        (vec![], vec![("web".to_owned(), [10, 0, 2, 21].into())])
-    );
-}
-
-#[test]
-fn legacy_member_receives_both_names_unless_another_service_took_one() {
-    let now = crate::test_epoch();
-    for (names, expected) in [(["shop", "api"], &["shop", "web"][..]), (["api", "web"], &["api"])] {
-        let mut overrides = drained(now);
-        rename(&mut overrides, names);
-        let sent: Vec<WireSubject> =
-            overrides.to_wire(now).records.into_iter().map(|record| record.subject).collect();
-        let backend = |name: &&str| WireSubject::Backend((*name).to_owned(), [10, 0, 2, 21].into());
-        assert_eq!(sent, expected.iter().map(backend).collect::<Vec<_>>());
-    }
-}
-
-#[test]
-fn wrongly_inferred_service_is_corrected_and_does_not_spread() {
-    let now = crate::test_epoch();
-    let (mut origin, mut swapped) = (drained(now), member(["api", "web"]));
-    swapped.merge(now, legacy(&origin, now));
-    assert_ne!(subjects(&swapped, now), [backend()]);
-    assert_eq!(origin.merge(now, swapped.to_wire(now)), Merged::default());
-    swapped.merge(now, origin.to_wire(now));
-    assert_eq!(subjects(&swapped, now), [backend()]);
-}
-
-#[test]
-fn nat_backends_on_one_address_have_separate_records_that_older_versions_ignore() {
+fn nat_backends_on_one_address_have_separate_records() {
     let now = crate::test_epoch();
     let nat =
         |port| Subject::Backend(service(81), BackendKey { address: [10, 0, 2, 21].into(), port: Some(port) });
@@ -235,7 +188,7 @@ fn nat_backends_on_one_address_have_separate_records_that_older_versions_ignore(
     }
     let wire = sender.to_wire(now);
     assert_eq!(WireOverrides { nat: Vec::new(), ..wire.clone() }, without_nat);
-    assert_eq!(receiver.merge(now, wire.aged(1000)).changed, [backend(), nat(8080), nat(8081)]);
+    assert_eq!(receiver.merge(now, wire.aged(1000)), [backend(), nat(8080), nat(8081)]);
     assert_eq!(subjects(&receiver, now), [backend(), nat(8080)]);
     assert_eq!(receiver.describe(&nat(8080)), "backend 10.0.2.21:8080 of service api");
 }
@@ -266,7 +219,7 @@ fn yielding_override_loses_against_a_concurrent_one_and_replaces_a_known_one() {
 #[test]
 fn at_the_limit_overrides_of_absent_backends_go_and_otherwise_the_new_one_is_refused() {
     let now = crate::test_epoch();
-    let key = |number: usize| BackendKey::from(IpAddr::from((number as u32).to_be_bytes()));
+    let key = |number: usize| BackendKey::from(std::net::IpAddr::from((number as u32).to_be_bytes()));
     let drain = |number| OverrideRequest {
         subject: Subject::Backend(service(80), key(number)),
         ..request(OverrideValue::Drain)

@@ -1,9 +1,6 @@
 //! The form in which members exchange and store overrides. The names of the fields are part of the stored format.
 //!
-//! Version 0.2 sends a list of records that identify a service by name. Later versions append a second list with each
-//! record's service identity, which 0.2 ignores as trailing bytes. The records of NAT backends are in a third list,
-//! so that a version without NAT ignores them instead of applying them to every port of the address. Blocks and
-//! sites are in two more lists, which versions before 0.4 ignore. Versions before 0.8 ignore the replaced weights.
+//! The lists are in the order of their introduction. A state directory of an earlier release lacks the later ones.
 
 use std::net::IpAddr;
 
@@ -16,9 +13,9 @@ use super::{OverrideValue, Version};
 /// All overrides of a member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireOverrides {
-    /// The records, in the format of version 0.2.
+    /// The records of members, and of backends without NAT.
     pub records: Vec<WireOverride>,
-    /// One entry per record, which is `None` for a member's record. Empty if the sender runs version 0.2.
+    /// One entry per record, which is `None` for a member's record.
     pub identities: Vec<Option<WireIdentity>>,
     /// The records of NAT backends.
     #[serde(default)]
@@ -93,7 +90,7 @@ pub(super) enum WireSubject {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireIdentity {
     pub(super) service: ServiceKey,
-    /// The record came from a member of version 0.2, and its service was inferred from the name.
+    /// Unused, and sent as false. Version 0.9 expects it.
     pub(super) is_inferred: bool,
 }
 

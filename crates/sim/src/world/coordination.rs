@@ -268,7 +268,7 @@ impl World {
                 let of = |reply| if let Reply::Overrides(overrides) = reply { Some(overrides) } else { None };
                 typed(replies, of)
                     .into_iter()
-                    .for_each(|(peer, reply)| process.backends.overrides.handle_reply(clock, peer, reply));
+                    .for_each(|(_, reply)| process.backends.overrides.handle_reply(clock, reply));
             }
             Request::Votes(_) => {
                 let of = |reply| if let Reply::Votes(votes) = reply { Some(votes) } else { None };

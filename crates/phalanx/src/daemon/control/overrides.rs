@@ -12,7 +12,7 @@ use phalanx_config::ServiceSpec;
 use phalanx_control::overrides::{
     OverrideEvent, OverrideExchange, OverrideValue, Overrides, Subject, format_value,
 };
-use phalanx_control::peer_replies::{NoReply, Replies};
+use phalanx_control::peer_replies::Replies;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::{BackendKey, Block};
 use phalanx_membership::ClusterView;
@@ -47,7 +47,7 @@ impl OverrideDriver {
         self.store.saved()
     }
 
-    /// Tells the overrides the names of the configured services, for messages and for members of version 0.2.
+    /// Tells the overrides the names of the configured services, for messages.
     pub(super) fn name_services(&mut self, services: &[ServiceSpec]) {
         self.exchange.set_services(services.iter().map(|service| (service.key(), service.name.clone())));
     }
@@ -102,19 +102,6 @@ impl OverrideDriver {
                         Info,
                         &subject,
                         &format!("{name} reached its drain deadline; evicting its remaining connections"),
-                    );
-                }
-                OverrideEvent::Unresolved(service, backend) => {
-                    let detail = format!(
-                        "a member of version 0.2 has an override for backend {backend} of service {service}, but this member \
-                         has no service of that name; if the service was renamed, repeat the command on this member"
-                    );
-                    tracing::warn!(service, %backend, detail, "override for unknown service ignored");
-                    self.history.add(
-                        EventKind::Override,
-                        Warn,
-                        EventSubject::backend(&service, backend.into()),
-                        &detail,
                     );
                 }
             }
@@ -281,19 +268,13 @@ impl OverrideDriver {
     }
 }
 
-/// The members that must confirm an operator's override, each with its name and version for messages.
-pub(super) struct Confirmation(BTreeMap<MemberId, (String, String)>);
+/// The members that must confirm an operator's override, each with its name for messages.
+pub(super) struct Confirmation(BTreeMap<MemberId, String>);
 
 impl Confirmation {
     pub(super) fn new(view: &ClusterView, local: MemberId, known_members: &KnownMembers) -> Self {
         let others = view.members.iter().filter(|member| member.id != local);
-        Self(
-            others
-                .map(|member| {
-                    (member.id, (known_members.name_of(member.id), member.metadata.version.clone()))
-                })
-                .collect(),
-        )
+        Self(others.map(|member| (member.id, known_members.name_of(member.id))).collect())
     }
 
     pub(super) fn members(&self) -> Vec<MemberId> {
@@ -309,13 +290,10 @@ impl Confirmation {
         let not_stored =
             |name: &str, error: &str| format!("{name} has the change in force, but not on disk: {error}");
         let of_peers = replies.iter().filter_map(|(member, reply)| {
-            let (name, version) = self.0.get(member)?;
+            let name = self.0.get(member)?;
             Some(match reply {
                 Ok(reply) => not_stored(name, reply.not_stored()?),
-                Err(NoReply::Unsupported) => format!(
-                    "{name} runs version {version}, which does not support overrides; it keeps using its configuration file"
-                ),
-                Err(NoReply::Silent(_)) => {
+                Err(_) => {
                     format!("{name} did not respond; it will receive the change when it is reachable again")
                 }
             })

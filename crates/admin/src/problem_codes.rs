@@ -152,8 +152,8 @@ codes! {
         "Make that program return TC_ACT_UNSPEC for the packets that it does not handle, or attach it last";
     /// See [blocking clients](../operate/security.md#block-clients).
     BlocksIgnored = "blocks_ignored" Warning raise_after 5
-        "A member runs a version without `phalanx block`, so blocked clients can still connect through it"
-        "Upgrade that member, or block the clients on the router";
+        "No longer reported, because every member of a cluster supports `phalanx block`"
+        "Remove any alert on this code";
     NoNextHop = "no_next_hop" Warning
         "A member has no route or neighbour for a backend, another member or a previous load balancer"
         "Start the destination's host, or correct the route to it";

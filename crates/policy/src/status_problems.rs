@@ -109,8 +109,9 @@ pub fn conditions(now: Instant, snapshot: Snapshot<'_>) -> Vec<Condition> {
         });
         found.push(if is_drained { lack.at_once() } else { lack });
     }
+    // The code and its log event are released, so they stay, although membership now keeps such a member out of the view.
     if overrides.blocks(now).next().is_some() {
-        for member in view.members.iter().filter(|member| member.predates(Release::V0_4)) {
+        for member in view.members.iter().filter(|member| member.predates(Release::V0_9)) {
             let detail = format!(
                 "member {} runs version {}, which ignores blocks",
                 named(member.id),

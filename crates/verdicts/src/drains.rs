@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use phalanx_control::overrides::{Cause, OverrideExchange, OverrideRequest, OverrideValue, Subject};
 use phalanx_fitness::Isolation;
 use phalanx_flow::MemberId;
-use phalanx_membership::Release;
 
 use self::manual_recovery::{Failed, Siblings, siblings};
 use self::provisional::request;
@@ -131,9 +130,7 @@ impl Verdicts {
         if drains.is_empty() {
             return;
         }
-        // An older member would not make the drain firm when it uses a spare.
-        let has_old_member = self.peers.cluster.members.iter().any(|member| member.predates(Release::V0_7));
-        if is_member_missing && !has_old_member {
+        if is_member_missing {
             drains = provisional::provisional(cause, drains);
         }
         match cause {

@@ -151,7 +151,6 @@ settings! {
         pub connect_timeout: Option<String> => Duration {
             default: check.timeout,
             read: duration(10 * MS..=MINUTE),
-            since: V0_9,
         },
         /// Consecutive successes that make a backend healthy again.
         ///

@@ -9,14 +9,14 @@
 //! /// The description for operators.
 //! ///
 //! /// Default: `"1m"`.
-//! pub linger: Option<String> => Duration { default: MINUTE, read: duration(SECOND..=HOUR), since: V0_9 },
+//! pub linger: Option<String> => Duration { default: MINUTE, read: duration(SECOND..=HOUR), since: V0_10 },
 //! ```
 //!
 //! - The type before `=>` is the definition's, and the type after it is the spec's.
 //! - `default` may use the spec's other fields, except plain settings that are declared later.
 //! - `read` parses the value and checks its range. Rules between fields are in the section's reader, in `crate::read`.
-//! - `since` is the release that introduces the setting. While an older member runs, only the default is accepted.
-//!   Settings from before 0.9 have a row in `old_members.rs` instead.
+//! - `since` is the release that introduces the setting. While a member of the previous release runs, only the default is
+//!   accepted. Settings that version 0.9 has need none.
 //!
 //! A field without `=>` has another form in the spec. The section's reader and `to_definition.rs` convert it.
 

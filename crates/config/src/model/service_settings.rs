@@ -89,7 +89,7 @@ settings! {
         /// `[[service.backend]]`.
         ///
         /// Default: `false`.
-        pub single_primary: Option<bool> => bool { default: false, read: boolean, since: V0_9 },
+        pub single_primary: Option<bool> => bool { default: false, read: boolean },
         /// If true, the check is meant to fail on a database's primary, so that failure is no problem.
         ///
         /// Default: `false`.

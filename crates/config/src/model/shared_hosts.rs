@@ -205,14 +205,4 @@ mod tests {
             assert_eq!(config.shared_hosts().warning(&config.services[0]).is_some(), warns);
         }
     }
-
-    #[test]
-    fn backend_on_a_member_is_held_back_from_0_7() {
-        for (host, version, is_refused) in [(11, "0.7.0", true), (11, "0.8.0", false), (21, "0.7.0", false)] {
-            let members = [(1, [10, 0, 1, 11].into(), "0.8.0"), (2, [10, 0, 1, 12].into(), version)];
-            let refusal =
-                crate::unsupported_setting(&good(&file("", host, "")).services, members.into_iter());
-            assert_eq!(refusal.is_some(), is_refused, "{refusal:?}");
-        }
-    }
 }

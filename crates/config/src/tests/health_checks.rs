@@ -123,29 +123,6 @@ fn dns_check_has_a_connect_timeout_only_over_tcp() {
 }
 
 #[test]
-fn database_checks_are_held_back_from_0_5() {
-    for health in ["kind = \"mysql\"\nuser = \"a\"", "kind = \"postgres\""] {
-        let refusal = |version| {
-            crate::unsupported_setting([&service(health)], [(2, [10, 0, 0, 2].into(), version)].into_iter())
-        };
-        assert!(refusal("0.5.0").expect(health).contains("needs version 0.6"));
-        assert_eq!(refusal("0.6.0"), None);
-    }
-}
-
-#[test]
-fn checks_of_0_5_are_held_back_from_0_4() {
-    let refusal = |health: &str, version| {
-        crate::unsupported_setting([&service(health)], [(2, [10, 0, 0, 2].into(), version)].into_iter())
-    };
-    for health in ["kind = \"udp\"\nport = 1", "kind = \"grpc\"", "kind = \"tcp\"\nexpect_reply = true"] {
-        assert!(refusal(health, "0.4.0").expect(health).contains("needs version 0.5"));
-        assert_eq!(refusal(health, "0.5.0"), None);
-    }
-    assert_eq!(refusal("kind = \"tcp\"\nexpect_reply = false", "0.4.0"), None);
-}
-
-#[test]
 fn escape_between_single_quotes_gets_a_warning() {
     let warnings =
         |send| warnings_for(BACKEND, &with_health(&format!("kind = 'tcp'\nexpect = '+'\nsend = {send}")));
@@ -260,15 +237,13 @@ fn spare_behind_unchecked_backends_gets_a_warning() {
 }
 
 #[test]
-fn http_method_survives_an_export_and_is_held_back_from_0_7() {
-    let old = || [(2, [10, 0, 0, 2].into(), "0.7.0")].into_iter();
+fn http_method_survives_an_export() {
     for method in crate::HttpMethod::ALL {
         let service = service(&format!("kind = \"http\"\nmethod = \"{}\"", method.as_str()));
         let exported = json!(service.definition()).to_string();
-        let is_new = method != crate::HttpMethod::Get;
-        assert_eq!(exported.contains(method.as_str()), is_new, "{exported}");
+        let is_written = method != crate::HttpMethod::Get;
+        assert_eq!(exported.contains(method.as_str()), is_written, "{exported}");
         assert_eq!(Validator::default().service("web", &exported, Json).unwrap().value, service);
-        assert_eq!(crate::unsupported_setting([&service], old()).is_some(), is_new);
     }
     let head = with_health("kind = \"http\"\nmethod = \"HEAD\"\nexpect_body = \"up\"");
     let errors = crate::fixtures::parse(&SMALL.replace(BACKEND, &head)).unwrap_err();

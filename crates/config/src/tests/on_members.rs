@@ -37,7 +37,6 @@ fn service_on_members_needs_neither_method_nor_backends() {
         "{:?}",
         config.warnings
     );
-    assert_eq!(service.new_features().collect::<Vec<_>>(), ["backends = \"members\""]);
 }
 
 #[test]

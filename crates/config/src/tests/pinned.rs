@@ -19,10 +19,16 @@ const SERVICES: &str = include_str!("pinned/services.txt");
 const BASE: [&str; 4] =
     ["address = \"192.0.2.1\"", "port = 80", "method = \"l2\"", "backend = [{ address = \"10.0.2.21\" }]"];
 
-/// The fields whose first case needs no particular release. Do not add a new field: older members would refuse it.
-const WITHOUT_RELEASE: &str = "address port protocol method gue_port idle_timeout linger reset_linger half_open_timeout \
-    fragment local_percent backend weight drain site health kind target path host expect_status expect_body expect_md5 \
-    query_name query_type interval timeout rise fall on_failure command send_file";
+/// The fields that version 0.9 has. Do not add a new field: its members would refuse it.
+const WITHOUT_RELEASE: &str = "active address affinity affinity_prefix affinity_timeout all_down allowed_sources backend drain \
+    health name port site spare weight backends balance bgp denied_sources direct_clients eject_for \
+    fragment gateway group gue_port half_open_timeout command connect_timeout database expect \
+    expect_body expect_hex expect_length expect_md5 expect_reply expect_status fall grpc_service host \
+    interval kind method on_failure on_recovery path query_name query_type retry_interval rise send \
+    send_file send_hex target timeout tls user idle_timeout interface linger local_percent \
+    log_connections may_be_empty on_move preempt previous previous_method primary_only priority protocol \
+    replicas_only reset_linger retries single_primary site_gateways site_sources sites slow_start source \
+    spares stateless takeover_delay";
 
 fn cases() -> impl Iterator<Item = &'static str> {
     SERVICES.lines().filter_map(|line| line.strip_prefix("> "))
@@ -50,7 +56,7 @@ fn results(case: &str) -> Vec<String> {
         serde_json::to_string(&service.definition()).unwrap(),
         format!("digest {:016x}", backends_digest(services)),
     ];
-    results.extend(unsupported_setting(services, [(2, [10, 0, 0, 2].into(), "0.1.0")].into_iter()));
+    results.extend(unsupported_setting(services, [(2, [10, 0, 0, 2].into(), "0.9.0")].into_iter()));
     results.extend(warnings.iter().map(|warning| format!("{warning:#}")));
     results
 }
@@ -81,7 +87,7 @@ fn stored_text_digests_and_messages_are_unchanged() {
 }
 
 #[test]
-fn every_field_has_a_case_and_is_held_back_from_older_members() {
+fn every_field_has_a_case_and_is_held_back_from_the_previous_release() {
     for field in field_names().filter(|field| field.starts_with("service.") && *field != "service.name") {
         let name = field.rsplit('.').next().unwrap();
         let Some(case) = cases().find(|case| case.split([' ', '.']).any(|word| word == name)) else {

@@ -351,33 +351,32 @@ fn members_must_agree_on_single_primary() {
 }
 
 #[test]
-fn each_new_setting_is_a_new_feature_and_changes_both_digests() {
+fn each_setting_on_which_members_must_agree_changes_the_digest() {
     let config = |lines: &str| {
         let backend = if lines.contains("backend") { "" } else { "backend = [{ address = \"10.0.2.21\" }]" };
         good(&file(&[&format!("{lines}\n{backend}")]))
     };
     let digests = |config: &Config| config.cluster_digests().backends;
     let mut seen = Vec::new();
-    for (lines, feature) in [
-        ("affinity = \"none\"", None),
-        ("port = \"all\"", Some("port = \"all\"")),
-        ("port = \"80-90\"", Some("port = \"FIRST-LAST\"")),
-        ("port = \"80-91\"", Some("port = \"FIRST-LAST\"")),
-        (NAT, Some(NAT)),
-        ("method = \"nat\"\ngateway = \"10.0.2.1\"", Some(NAT)),
-        ("affinity = \"client\"", Some("affinity = \"client\"")),
-        ("affinity = \"client\"\naffinity_prefix = 24", Some("affinity = \"client\"")),
-        ("allowed_sources = [\"10.0.0.0/8\"]", Some("allowed_sources")),
-        ("allowed_sources = [\"10.0.0.0/9\"]", Some("allowed_sources")),
-        ("previous = \"10.0.1.5\"", Some("previous")),
-        ("previous = \"10.0.1.5\"\nprevious_method = \"ipip\"", Some("previous")),
-        ("backend = [{ address = \"10.0.2.21\", spare = true }]", Some("spare = true")),
-        ("eject_for = \"30s\"", Some("eject_for")),
-        ("all_down = \"refuse\"", Some("all_down = \"refuse\"")),
-        ("health = { kind = \"tcp\", on_recovery = \"manual\" }", Some("on_recovery = \"manual\"")),
+    for lines in [
+        "affinity = \"none\"",
+        "port = \"all\"",
+        "port = \"80-90\"",
+        "port = \"80-91\"",
+        NAT,
+        "method = \"nat\"\ngateway = \"10.0.2.1\"",
+        "affinity = \"client\"",
+        "affinity = \"client\"\naffinity_prefix = 24",
+        "allowed_sources = [\"10.0.0.0/8\"]",
+        "allowed_sources = [\"10.0.0.0/9\"]",
+        "previous = \"10.0.1.5\"",
+        "previous = \"10.0.1.5\"\nprevious_method = \"ipip\"",
+        "backend = [{ address = \"10.0.2.21\", spare = true }]",
+        "eject_for = \"30s\"",
+        "all_down = \"refuse\"",
+        "health = { kind = \"tcp\", on_recovery = \"manual\" }",
     ] {
         let config = config(lines);
-        assert_eq!(config.services[0].new_features().collect::<Vec<_>>(), feature.as_slice(), "{lines}");
         assert!(!seen.contains(&digests(&config)), "{lines}");
         seen.push(digests(&config));
     }
@@ -415,7 +414,6 @@ fn eject_for_needs_tcp_and_a_sensible_time() {
 fn only_udp_can_be_stateless() {
     let stateless = service("protocol = \"udp\"\nstateless = true");
     assert!(stateless.is_stateless && !service("protocol = \"udp\"").is_stateless);
-    assert!(stateless.new_features().eq(["stateless = true"]));
     assert!(!service("stateless = false").is_stateless);
     assert_refused(&["stateless = true"], "stateless", "applies only with protocol = \"udp\"");
 }
@@ -454,7 +452,7 @@ fn retries_need_source_nat_and_are_off_with_affinity() {
     ] {
         assert_eq!(service(&format!("{lines}{SNAT}")).retries_in_force(), retries, "{lines}");
     }
-    assert_eq!(service(&format!("retries = 2\n{SNAT}")), service(SNAT), "older members support the default");
+    assert_eq!(service(&format!("retries = 2\n{SNAT}")), service(SNAT));
 }
 
 #[test]

@@ -13,7 +13,6 @@ use phalanx_flow::encap::BareSegment;
 use phalanx_flow::key::TCP;
 use phalanx_flow::packet::tcp_flags::{ACK, SYN};
 use phalanx_forwarder::rewrite::bare_packet;
-use phalanx_membership::Release;
 use phalanx_netlink::FrameSender;
 use phalanx_status::named;
 
@@ -38,15 +37,8 @@ pub(crate) fn check(facts: &Facts, witness: &dyn Witness, findings: &mut Finding
     };
     let port = service.last_port;
     // A firewall between sites sees only hand-offs, which are UDP.
-    let peers: Vec<&Peer> = witness::candidates(facts)
-        .filter(|peer| peer.member.metadata.site == facts.config.member.site)
-        .collect();
-    let Some(first) = peers.first() else { return Ok(()) };
-    let Some(peer) = peers.iter().find(|peer| !peer.member.predates(Release::V0_6)) else {
-        let detail = "no other member of this site has version 0.6 or later, to receive a probe".to_owned();
-        findings.untested(Subject::member(first.member.id.0), detail, "upgrade the other members");
-        return Ok(());
-    };
+    let is_at_this_site = |peer: &&Peer| peer.member.metadata.site == facts.config.member.site;
+    let Some(peer) = witness::candidates(facts).find(is_at_this_site) else { return Ok(()) };
     let subject = Subject::member(peer.member.id.0);
     let name = format!("member {}", named(peer.member.id));
     match probe(facts, peer, port, &mut Routes::open()?, &FrameSender::open()?, witness) {

@@ -5,7 +5,6 @@ use phalanx_admin::{BlockOrder, Done, Refusal};
 use phalanx_config::{ServiceSpec, first, parse_source};
 use phalanx_control::overrides::{MAX_BLOCKS, OverrideRequest, OverrideValue, Subject, operator};
 use phalanx_forwarder::Block;
-use phalanx_membership::Release;
 
 use super::name_lookup;
 use super::{Actions, FORCE_HINT, refuse_if, validated_duration};
@@ -48,14 +47,6 @@ impl Actions<'_> {
             None => format!("until `phalanx unblock {}`", name_lookup::arguments(overrides, &subject)),
         };
         let done = format!("blocked {} {until}; its open connections stop too", overrides.describe(&subject));
-        let old = self.cluster.members.iter().filter(|member| member.predates(Release::V0_4));
-        let warnings = old.map(|member| {
-            format!(
-                "{} runs version {}, which ignores blocks; these clients can connect through it until it is upgraded",
-                self.name_of(member.id),
-                member.metadata.version
-            )
-        });
         let request = OverrideRequest {
             subject,
             value: OverrideValue::Block,
@@ -63,7 +54,7 @@ impl Actions<'_> {
             lasts,
             deadline: None,
         };
-        Ok((vec![request], Done { done, warnings: warnings.collect(), ..Done::default() }))
+        Ok((vec![request], Done { done, ..Done::default() }))
     }
 
     /// Validates `phalanx unblock`, and returns the overrides that clear the block and the reply for the operator. The

@@ -42,11 +42,10 @@ pub fn target<'a>(
     Err(Refusal::Conflict(format!("service {} cannot be rebalanced: {why}", service.name)))
 }
 
-/// Returns the service whose pins `order` releases. `has_old_member` is true if a member could not do that.
+/// Returns the service whose pins `order` releases.
 pub fn pinning_target<'a>(
     order: &RebalanceOrder,
     services: &'a [ServiceSpec],
-    has_old_member: bool,
 ) -> Result<&'a ServiceSpec, Refusal> {
     let service = find(order, services)?;
     if order.stop {
@@ -56,8 +55,6 @@ pub fn pinning_target<'a>(
         ))
     } else if service.affinity_timeout.is_none() {
         Err(Refusal::Conflict(format!("service {} has no affinity_timeout, and so no pins", service.name)))
-    } else if has_old_member {
-        Err(Refusal::Conflict("a release of pins needs version 0.6 on all members: upgrade first".to_owned()))
     } else {
         Ok(service)
     }
@@ -146,18 +143,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pins_are_released_only_where_all_members_have_and_can_release_them() {
-        for (timeout, has_old_member, stop, is_accepted) in [
-            (Some(9), false, false, true),
-            (None, false, false, false),
-            (Some(9), true, false, false),
-            (Some(9), false, true, false),
-        ] {
+    fn pins_are_released_only_in_a_service_that_has_them() {
+        for (timeout, stop, is_accepted) in
+            [(Some(9), false, true), (None, false, false), (Some(9), true, false)]
+        {
             let mut services = phalanx_testkit::config::small("").services;
             services[0].affinity_timeout = timeout.map(Duration::from_secs);
             let order =
                 RebalanceOrder { service: services[0].name.clone(), stop, ..RebalanceOrder::default() };
-            assert_eq!(pinning_target(&order, &services, has_old_member).is_ok(), is_accepted);
+            assert_eq!(pinning_target(&order, &services).is_ok(), is_accepted);
         }
     }
 

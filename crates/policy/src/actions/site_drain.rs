@@ -5,9 +5,8 @@ use std::collections::BTreeSet;
 use phalanx_admin::{Done, Order, Refusal, VipStatus};
 use phalanx_config::shown;
 use phalanx_control::overrides::{OverrideRequest, OverrideValue, Subject, operator};
-use phalanx_findings::named;
 use phalanx_flow::member::Liveness;
-use phalanx_membership::{MemberView, Release};
+use phalanx_membership::MemberView;
 
 use super::name_lookup;
 use super::{Actions, FORCE_HINT, refuse_if, validated_duration};
@@ -21,13 +20,6 @@ impl Actions<'_> {
         refuse_other_fields(order)?;
         let lasts = validated_duration(order.for_ms, "for_ms")?;
         let members = self.members_at(site)?;
-        if let Some(old) = members.iter().find(|member| member.predates(Release::V0_4)) {
-            return Err(Refusal::Conflict(format!(
-                "member {} runs version {}, which ignores the drain of a site; nothing was changed; upgrade it first",
-                named(old.id),
-                old.metadata.version
-            )));
-        }
         let effect = if self.has_local_sites {
             "the connections that the routers move to other sites may break"
         } else {

@@ -2,7 +2,7 @@
 
 use phalanx_config::{Config, ServiceSpec};
 use phalanx_findings::named;
-use phalanx_membership::{Release, View};
+use phalanx_membership::View;
 
 /// Returns what the operator has to do first. `file` has the settings that would be in force after the reload.
 pub fn obstacle(file: &Config, applied: &[ServiceSpec], view: &View) -> Option<String> {
@@ -12,9 +12,6 @@ pub fn obstacle(file: &Config, applied: &[ServiceSpec], view: &View) -> Option<S
     let site = &file.member.site;
     for member in &view.members {
         let name = named(member.id);
-        if member.predates(Release::V0_7) {
-            return Some(format!("member {name} runs version {}: upgrade it first", member.metadata.version));
-        }
         if member.metadata.site != *site {
             return Some(format!(
                 "member {name} is not at site {site}: first restart it with that member.site"

@@ -304,9 +304,9 @@ impl<D: Daemon> Replica<D> {
         }))
     }
 
-    /// Returns why an older member would leave out one of the services that an edit changes, if it would.
+    /// Returns why a member of the previous release would leave out one of the services that an edit changes, if it would.
     fn unsupported_setting(&self, view: &ClusterView, edited: &[ServiceSpec]) -> Option<String> {
-        let members = view.members.iter().filter(|member| member.metadata.catalog.is_some());
+        let members = view.members.iter();
         let members =
             members.map(|member| (named(member.id), member.address.ip(), &*member.metadata.version));
         let before: HashMap<_, _> = self.state.applied.services.iter().map(|one| (one.key(), one)).collect();

@@ -8,7 +8,7 @@ use phalanx_admin::{BackendKey, RebalanceOrder};
 use phalanx_config::{Config, ServiceSpec};
 use phalanx_control::Control;
 use phalanx_forwarder::Forwarder;
-use phalanx_membership::{ClusterView, Release};
+use phalanx_membership::ClusterView;
 
 use crate::daemon::operator_request::Reply;
 use crate::daemon::peer_rpc;
@@ -49,8 +49,7 @@ impl Rebalance<'_> {
     /// Releases a service's pins on this member, and then on all its peers.
     fn release_pins(self, order: RebalanceOrder, reply: Reply) {
         let view = ClusterView::from(&**self.core.view());
-        let has_old_member = view.members.iter().any(|member| member.predates(Release::V0_6));
-        let service = match rebalance::pinning_target(&order, self.services, has_old_member) {
+        let service = match rebalance::pinning_target(&order, self.services) {
             Ok(service) => service.key(),
             Err(refusal) => return drop(reply.send(Err(refusal))),
         };

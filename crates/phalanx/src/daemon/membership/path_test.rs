@@ -8,7 +8,7 @@ use phalanx_doctor::{CLIENT_MTU, Channels, HandOffPath};
 use phalanx_flow::encap::{GENEVE_LENGTH, HandOffFlags, HandOffHeader, hand_off_bytes};
 use phalanx_flow::{MemberId, MemberSlot};
 use phalanx_forwarder::Forwarder;
-use phalanx_membership::{GossipPath, Membership, Release};
+use phalanx_membership::{GossipPath, Membership};
 use tokio::sync::oneshot;
 
 use super::relay::Relay;
@@ -95,11 +95,7 @@ impl PathTest {
                 let _ = echoes.forwarder.send_echo(*slot, token);
                 path.small.get_or_insert(false);
                 let to = SocketAddr::new(peer.address.ip(), self.request.handoff_port);
-                // With XDP, earlier releases count a fragmented echo as a bad hand-off.
-                if peer.known
-                    && !peer.predates(Release::V0_4)
-                    && echoes.socket.send_to(&full_size_echo(echoes.cookie, token | FULL_SIZE), to).is_ok()
-                {
+                if echoes.socket.send_to(&full_size_echo(echoes.cookie, token | FULL_SIZE), to).is_ok() {
                     path.full_size.get_or_insert(false);
                 }
             }

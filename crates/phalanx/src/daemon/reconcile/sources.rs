@@ -49,7 +49,7 @@ impl Sources {
         let mut sources = self.clone();
         match new {
             NewSource::File(new) => {
-                // Older members may not support a setting. Only the file needs this check, because the catalog makes it
+                // The previous release may lack a setting. Only the file needs this check, because the catalog makes it
                 // before it accepts an edit.
                 let members = view.members.iter();
                 let members =

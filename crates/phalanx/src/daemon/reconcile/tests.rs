@@ -106,7 +106,7 @@ fn request(subject: Subject, value: OverrideValue) -> OverrideRequest {
 /// Returns an active member that has nothing left to do.
 fn settled(now: Instant, file: Config) -> Member {
     let mut member = Member::start(now, inputs(file));
-    member.state.inputs.view = view(MemberState::Active, "0.4.0");
+    member.state.inputs.view = view(MemberState::Active, "0.9.0");
     member.settle(now, NONE_FAILING);
     member
 }
@@ -151,19 +151,16 @@ fn reload_takes_effect_in_order_once_its_tables_are_prepared() {
 #[test]
 fn refused_reload_changes_nothing() {
     let now = Instant::now();
-    let unsupported = ServiceSpec { slow_start: Some(Duration::from_secs(10)), ..service(80) };
-    for (refused, reason) in [(service(REFUSED_PORT), "port 666"), (unsupported, "needs version 0.5")] {
-        let mut member = settled(now, checked());
-        let mut reply = reload_file(&mut member, file_with(vec![refused]));
-        let mut changes = member.turn(now);
-        changes.extend(member.finish_preparing(now));
-        changes.retain(|change| !["prepare", "install"].contains(change));
-        assert_eq!(changes, ["reloaded"]);
-        let error = reply.try_recv().unwrap().unwrap_err();
-        assert!(error.contains(reason), "{error}");
-        assert_eq!(member.outcomes, [ReloadOutcome::Refused(error)]);
-        assert_eq!(member.state.file().services, checked().services);
-    }
+    let mut member = settled(now, checked());
+    let mut reply = reload_file(&mut member, file_with(vec![service(REFUSED_PORT)]));
+    let mut changes = member.turn(now);
+    changes.extend(member.finish_preparing(now));
+    changes.retain(|change| !["prepare", "install"].contains(change));
+    assert_eq!(changes, ["reloaded"]);
+    let error = reply.try_recv().unwrap().unwrap_err();
+    assert!(error.contains("port 666"), "{error}");
+    assert_eq!(member.outcomes, [ReloadOutcome::Refused(error)]);
+    assert_eq!(member.state.file().services, checked().services);
 }
 
 #[test]
@@ -298,7 +295,7 @@ fn views_ticks_and_lost_members_derive_no_services() {
     let mut member = settled(now, checked());
     let overlay = Arc::clone(&member.state.desired().overlay);
     assert_eq!(member.turn(now), [""; 0]);
-    member.state.inputs.view = view(MemberState::Active, "0.5.0");
+    member.state.inputs.view = view(MemberState::Active, "0.10.0");
     member.state.inputs.lost = vec![backend_address(0)];
     assert_eq!(member.turn(now), ["host", "offers", "nat replies"]);
     member.state.inputs.ticks.advance();

@@ -133,7 +133,7 @@ impl World {
             }
             10 => {
                 let state = if rng.random_bool(0.8) { MemberState::Active } else { MemberState::Joining };
-                inputs.view = view(state, "0.5.0");
+                inputs.view = view(state, "0.10.0");
                 inputs.own.is_demoted = rng.random_bool(0.2);
                 inputs.own.defers_to = rng.random_bool(0.2).then_some(PEER);
                 inputs.own.catalog.digest += 1;

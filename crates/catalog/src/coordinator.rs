@@ -70,7 +70,7 @@ pub struct Answer {
     pub delta: Delta,
     /// The peer's ticket, while it makes an edit.
     pub ticket: Option<Ticket>,
-    /// The peer's Unix time. A peer of version 0.3 does not tell it.
+    /// The peer's Unix time. Without it, the clocks are not compared.
     pub wall_ms: Option<u64>,
     /// Where the peer's catalog was last edited.
     pub origin: Origin,

@@ -1,6 +1,6 @@
 //! What the catalog records about itself: revisions, open conflicts, and the cluster that wrote it.
 //!
-//! Each note is the only record of a service that has no settings. Version 0.3 takes that for a removed service, so it
+//! Each note is the only record of a service that has no settings. A reader takes that for a removed service, so it
 //! stores and relays notes without reading them.
 
 use std::collections::BTreeMap;

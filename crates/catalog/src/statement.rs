@@ -65,7 +65,7 @@ fn whole_service(identity: &str, before: Option<&Definition>, after: Option<&Def
     let Some(after) = after else { return vec![update(None, None)] };
     let mut updates = vec![update(None, Some(&after.settings)), update(Some(STATED), None)];
     updates.extend(after.backends.iter().map(|(backend, value)| update(Some(backend), Some(value))));
-    // Without these tombstones, a member of version 0.3 would need a snapshot.
+    // Version 0.9 writes these tombstones too. They also end backends that version 0.3 has stored one by one.
     let removed = before.iter().flat_map(|before| before.backends.keys());
     let removed = removed.filter(|backend| !after.backends.contains_key(*backend));
     updates.extend(removed.map(|backend| update(Some(backend), None)));

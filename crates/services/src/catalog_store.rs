@@ -17,7 +17,7 @@ const FILE: &str = "catalog";
 
 /// The size beyond which the log is folded. It bounds the time of a start.
 const MAX_LOG_BYTES: usize = 8 << 20;
-/// The pause after which the log is folded. Version 0.3 reads only the snapshot.
+/// The pause after which the log is folded.
 const FOLD_AFTER: Duration = Duration::from_secs(30);
 
 /// The stored catalog.

@@ -88,7 +88,6 @@ impl CatalogHandle {
         let (configured, forwarder) = (Arc::clone(configured), self.forwarder);
         tokio::task::spawn_blocking(move || {
             let encoded = match request {
-                CatalogRequest::Pull(pull) => postcard::to_stdvec(&applied.catalog.answer(&pull)),
                 CatalogRequest::Fetch(pull) => postcard::to_stdvec(&Answer {
                     delta: applied.catalog.answer(&pull),
                     ticket,
@@ -98,7 +97,7 @@ impl CatalogHandle {
                 CatalogRequest::Check(delta) => {
                     postcard::to_stdvec(&exceeded_limit(&applied, delta, &configured, forwarder))
                 }
-                CatalogRequest::Sync => return,
+                CatalogRequest::Sync | CatalogRequest::Reserved => return,
             };
             let _ = encoded.map(|bytes| reply.send(bytes));
         });

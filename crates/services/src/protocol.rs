@@ -6,21 +6,21 @@ use serde::{Deserialize, Serialize};
 /// A request to another member's catalog. Variants may only be appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CatalogRequest {
-    /// Asks a member of version 0.3 for records. The reply is a [`Delta`].
-    Pull(Pull),
+    /// Keeps the numbers of the later variants. It gets no reply.
+    Reserved,
     /// Asks the receiver to pull from the sender. It replies when the result is in force and stored, or has failed.
     Sync,
-    /// Asks for records. The reply is a [`phalanx_catalog::Answer`]. Since version 0.4.
+    /// Asks for records. The reply is a [`phalanx_catalog::Answer`].
     Fetch(Pull),
-    /// Asks why the receiver could not hold the catalog after this change, if so. Since version 0.4.
+    /// Asks why the receiver could not hold the catalog after this change, if so.
     Check(Delta),
 }
 
 /// The identities of the applied services that a member does not have in force as written, each with the reason.
 pub(crate) type LeftOut = Vec<(String, String)>;
 
-/// How far a member got with its latest catalog. The reply to [`CatalogRequest::Sync`] is this, and since version 0.4 a
-/// [`LeftOut`] after it.
+/// How far a member got with its latest catalog. The reply to [`CatalogRequest::Sync`] is this, and a [`LeftOut`]
+/// after it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Progress {
     /// Why the catalog is not in force.
@@ -37,7 +37,6 @@ impl Progress {
 
     /// Decodes the reply to [`CatalogRequest::Sync`].
     pub(crate) fn decode(reply: &[u8]) -> postcard::Result<(Self, LeftOut)> {
-        let (progress, more) = postcard::take_from_bytes(reply)?;
-        Ok((progress, if more.is_empty() { LeftOut::new() } else { postcard::from_bytes(more)? }))
+        postcard::from_bytes(reply)
     }
 }

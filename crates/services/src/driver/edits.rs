@@ -87,7 +87,7 @@ impl<D: Daemon> Replica<D> {
             block_in_place(|| self.validate(&view, turn, request))?;
         let changes = block_in_place(|| difference::between(&self.state.applied.catalog, &applied.catalog));
 
-        let mut obstacles = self.obstacles(coordinator, &view);
+        let mut obstacles = self.obstacles(coordinator);
         obstacles.extend(self.unsupported_setting(&view, &applied.services));
         let unfit = phalanx_config::conflict_with_rows(self.daemon.configured().rows, &applied.services);
         let file = self.daemon.file();
@@ -255,12 +255,7 @@ impl<D: Daemon> Replica<D> {
     }
 
     /// Lists the reasons why the cluster cannot take any edit now.
-    fn obstacles(&self, coordinator: &Coordinator, view: &ClusterView) -> Vec<String> {
-        let old = view.members.iter().filter(|member| member.known && member.metadata.catalog.is_none());
-        let old = old.map(|member| {
-            let (name, version) = (lag::describe(member), &member.metadata.version);
-            format!("{name} runs version {version}, which has no service catalog: upgrade it first")
-        });
+    fn obstacles(&self, coordinator: &Coordinator) -> Vec<String> {
         // A member that has not met the cluster cannot tell what an edit would replace, or whether anyone received it.
         let is_starting = !coordinator.has_caught_up() && self.is_in_force();
         let starting = "this member has not joined the cluster yet: repeat the command after `phalanx wait`";
@@ -272,14 +267,8 @@ impl<D: Daemon> Replica<D> {
                     .iter()
                     .any(|peer| peer.is_active && coordinator.foreign_peers().contains(&peer.id)));
         let foreign = "the members have the catalogs of different clusters: see `phalanx status`";
-        first(
-            old.chain(
-                [(is_starting, starting), (is_foreign, foreign)]
-                    .into_iter()
-                    .filter(|(applies, _)| *applies)
-                    .map(|(_, why)| why.to_owned()),
-            ),
-        )
+        let reasons = [(is_starting, starting), (is_foreign, foreign)];
+        reasons.into_iter().filter(|(applies, _)| *applies).map(|(_, why)| why.to_owned()).collect()
     }
 
     /// Asks the peers whether they can hold a catalog that has grown. One that does not answer lags later, if it cannot.

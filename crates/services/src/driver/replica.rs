@@ -146,7 +146,7 @@ impl<D: Daemon> Replica<D> {
             let detail = history::describe(catalog, conflict);
             tracing::warn!(
                 service = name_in(&conflict.settings),
-                // Version 0.3 has this field if only one backend's change was lost.
+                // A released log field, which is now always absent.
                 backend = None::<&str>,
                 author = loser.name,
                 origin = %loser.member,
@@ -229,15 +229,7 @@ impl<D: Daemon> Host for Replica<D> {
     }
 
     async fn fetch(&mut self, peers: &[u32], pull: &Pull) -> Vec<Result<Answer, String>> {
-        let mut answers = self.ask_all::<Answer>(peers, &CatalogRequest::Fetch(pull.clone())).await;
-        let is_old = |answer: &Result<Answer, NoReply>| matches!(answer, Err(NoReply::Unsupported));
-        let old: Vec<u32> =
-            peers.iter().zip(&answers).filter(|(_, answer)| is_old(answer)).map(|(id, _)| *id).collect();
-        let deltas = self.ask_all(&old, &CatalogRequest::Pull(pull.clone())).await;
-        for (answer, delta) in answers.iter_mut().filter(|answer| is_old(answer)).zip(deltas) {
-            *answer =
-                delta.map(|delta| Answer { delta, ticket: None, wall_ms: None, origin: Origin::Unknown });
-        }
+        let answers = self.ask_all::<Answer>(peers, &CatalogRequest::Fetch(pull.clone())).await;
         let failed = |peer: u32, error: String| {
             tracing::debug!(peer, error, "cannot pull the catalog");
             error

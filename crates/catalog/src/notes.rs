@@ -1,7 +1,7 @@
 //! What the catalog records about itself: revisions, open conflicts, and the cluster that wrote it.
 //!
-//! Each note is the only record of a service that has no settings. A reader takes that for a removed service, so it
-//! stores and relays notes without reading them.
+//! Each note is the only record of a service that has no settings. That is the form of a removed service, so notes
+//! are stored and replicated like any record.
 
 use std::collections::BTreeMap;
 use std::hash::Hasher as _;

@@ -99,8 +99,7 @@ pub struct HostInfo {
     pub(crate) wall_ms: u64,
     /// The MAC addresses of all its interfaces.
     pub macs: BTreeSet<[u8; 6]>,
-    /// The IP versions for which it has a default route. Versions before 0.7 name none.
-    #[serde(default)]
+    /// The IP versions for which it has a default route.
     pub(crate) default_routes: BTreeSet<u8>,
 }
 

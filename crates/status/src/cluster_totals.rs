@@ -12,7 +12,7 @@ use phalanx_findings::ServiceBackend;
 use phalanx_flow::key::TCP;
 use phalanx_flow::{BackendId, FlowState, MemberId, Record};
 use phalanx_forwarder::{BackendKey, Counted, FlowClass, ServiceKey};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
 use crate::handshakes::{Tally, is_opening};
 use crate::member_reports::{Holders, Predecessors, Reports, Wording};
@@ -60,7 +60,7 @@ pub(crate) enum Phase {
 /// The wire format of [`Usage`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Counts {
-    /// It includes the half-open connections, for which `drain --wait` on a member of version 0.3 must wait too.
+    /// It includes the half-open connections.
     pub(crate) active: u64,
     closing: u64,
     finishing: u64,
@@ -96,22 +96,16 @@ pub struct Report {
     /// The member's recent rates, as [`Trend::history`](crate::Trend::history) returns them.
     pub history: Vec<WireRates>,
     /// What the member has observed of each takeover.
-    #[serde(deserialize_with = "appended")]
     pub takeovers: Observations,
-    /// The [`Counts::openings`] of `backends`, which version 0.3 could not decode there.
-    #[serde(deserialize_with = "appended")]
+    /// The [`Counts::openings`] of `backends`.
     pub openings: BTreeMap<ServiceBackend, Openings>,
-    /// The [`Counts::dormant`] of those `backends` that have any, which version 0.5 could not decode there.
-    #[serde(deserialize_with = "appended")]
+    /// The [`Counts::dormant`] of those `backends` that have any.
     pub dormant: BTreeMap<ServiceBackend, u64>,
-    /// The bytes per second to the clients of each service whose replies have passed the member. Since version 0.7.
-    #[serde(deserialize_with = "appended")]
+    /// The bytes per second to the clients of each service whose replies have passed the member.
     pub replies: BTreeMap<ServiceKey, f64>,
-    /// Like `history`, for the replies. Since version 0.7.
-    #[serde(deserialize_with = "appended")]
+    /// Like `history`, for the replies.
     pub reply_history: Vec<WireRates>,
-    /// The records in the member's flow table, and its capacity. Since version 0.9.
-    #[serde(deserialize_with = "appended")]
+    /// The records in the member's flow table, and its capacity.
     pub flow_table: Option<(u64, u64)>,
 }
 
@@ -325,14 +319,6 @@ impl ClusterTotals {
     }
 }
 
-/// Decodes a field that the reports of earlier versions lack.
-#[expect(clippy::unnecessary_wraps, reason = "serde prescribes the signature")]
-fn appended<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
-    deserializer: D,
-) -> Result<T, D::Error> {
-    Ok(T::deserialize(deserializer).unwrap_or_default())
-}
-
 pub(crate) fn add_rates(one: WireRates, other: WireRates) -> WireRates {
     std::array::from_fn(|index| one[index] + other[index])
 }
@@ -384,10 +370,10 @@ mod tests {
             }
             (id, report(&counts, &absent))
         });
-        let old = absent.iter().map(|id| (*id, Absence::Unsupported("0.2.0".to_owned())));
+        let silent = absent.iter().map(|id| (*id, Absence::NoReply));
         let reports = Reports {
             received: reports.collect(),
-            absent: old.collect(),
+            absent: silent.collect(),
             has_hidden_rows: absent.len() > 1,
             other_sites: crate::OtherSites::default(),
         };
@@ -408,39 +394,9 @@ mod tests {
         let one = totals(&[2]);
         assert_eq!((one.total().active, one.coverage.complete), (3, true));
         assert_eq!((one.member(MemberId(2)), &one.coverage.missing[..]), (None, &[2][..]));
-        assert!(one.coverage.warnings[0].contains("member 2 runs version 0.2.0"));
+        assert!(one.coverage.warnings[0].contains("member 2 did not report"));
         let two = totals(&[1, 2]);
         assert_eq!((two.total().active, two.coverage.complete), (2, false));
-    }
-
-    #[test]
-    fn report_of_an_earlier_version_is_decoded() {
-        let (address, counts) = (IpAddr::from([10, 0, 2, 21]), Counts { active: 3, ..Counts::default() });
-        let earlier =
-            (1_u64, 2_u64, Some(7_u64), BTreeMap::from([((WEB, address), counts)]), vec![[0.5_f64; 3]]);
-        let report: Report = postcard::from_bytes(&postcard::to_stdvec(&earlier).unwrap()).unwrap();
-        assert_eq!(report.backends, BTreeMap::from([((WEB, address.into()), counts)]));
-        let takeovers = Observations::from([((WEB, address), Observation::default())]);
-        let openings =
-            BTreeMap::from([((WEB, address.into()), Openings { half_open: 1, ..Openings::default() })]);
-        let of_0_3 = postcard::to_stdvec(&(&earlier, &takeovers)).unwrap();
-        assert_eq!(
-            postcard::from_bytes(&of_0_3),
-            Ok(Report { takeovers: takeovers.clone(), ..report.clone() })
-        );
-        assert_eq!(report.flow_table, None);
-        let of_0_5 = postcard::to_stdvec(&(&earlier, &takeovers, &openings)).unwrap();
-        assert_eq!(postcard::from_bytes::<Report>(&of_0_5).unwrap().openings, openings);
-        let dormant = BTreeMap::from([((WEB, address.into()), 4)]);
-        let current =
-            postcard::to_stdvec(&Report { takeovers: takeovers.clone(), openings, dormant, ..report })
-                .unwrap();
-        assert!(current.starts_with(&of_0_5));
-        assert!(current.starts_with(&of_0_3));
-        let (_, counts) = postcard::from_bytes::<Report>(&current).unwrap().counts().next().unwrap();
-        assert_eq!((counts.usage().active, counts.usage().half_open, counts.usage().dormant), (2, 1, 4));
-        assert_eq!(postcard::from_bytes(&current), Ok(earlier));
-        assert_eq!(postcard::from_bytes::<Report>(&current).unwrap().takeovers, takeovers);
     }
 
     #[test]

@@ -99,7 +99,7 @@ impl Share {
         self.first.iter().map(|(_, details)| details.is_closed).collect()
     }
 
-    /// Restores [`Self::closed`] of a received share. A member before 0.8 sends an empty list.
+    /// Restores [`Self::closed`] of a received share.
     #[must_use]
     pub fn with_closed(mut self, closed: Vec<bool>) -> Self {
         self.first.iter_mut().zip(closed).for_each(|((_, details), is_closed)| details.is_closed = is_closed);

@@ -438,7 +438,7 @@ impl ControlDriver {
             self.state.inputs.overrides = Arc::clone(self.overrides.current());
         }
         for peer in self.overrides.exchange.poll_peers() {
-            let request = peer_rpc::Overrides::from(self.overrides.current().to_wire(now));
+            let request = peer_rpc::Overrides(self.overrides.current().to_wire(now));
             self.links.ask(vec![peer], request, Finished::Overrides);
         }
     }

@@ -72,68 +72,68 @@ requests! {
     PushPull(Vec<u8>) -> Opaque;
     /// Asks for the receiver's record of the flow with this client, VIP and IP protocol number.
     Flow(SocketAddr, SocketAddr, u8) -> Option<HeldFlow>;
-    /// Asks whether the receiver reaches backends of these services. Since version 0.2.
+    /// Asks whether the receiver reaches backends of these services.
     Serves(Vec<ServiceKey>) -> phalanx_fitness::Serves;
-    /// Carries all of the sender's overrides: see [`WireOverrides`]. Since version 0.2.
-    Overrides(Vec<WireOverride>, Appended<Vec<Option<WireIdentity>>>, Appended<Vec<WireNatOverride>>, Appended<Vec<WireBlock>>, Appended<Vec<WireSite>>, Appended<Vec<WireReplacedWeight>>) -> OverridesReply;
-    /// Asks for the receiver's vote on each of these backends. Since version 0.3.
+    /// Carries all of the sender's overrides.
+    Overrides(WireOverrides) -> OverridesReply;
+    /// Asks for the receiver's vote on each of these backends.
     Votes(Vec<ServiceBackend>) -> Vec<Vote>;
-    /// Asks which VIPs the receiver can advertise. It is sent only to members that gossip an offer.
+    /// Asks which VIPs the receiver can advertise.
     Offer() -> phalanx_advertise::Offer;
-    /// Asks for the receiver's connection counts, given the IDs of the members that send none. Since version 0.3.
-    /// Since version 0.9, it also says whether the receiver may count incrementally.
-    Usage(Vec<u32>, Appended<bool>) -> phalanx_status::Report;
-    /// Synchronizes the service catalog. It is sent only to members that gossip a catalog.
+    /// Asks for the receiver's connection counts, given the IDs of the members that send none.
+    /// The flag says whether the receiver may count incrementally.
+    Usage(Vec<u32>, bool) -> phalanx_status::Report;
+    /// Synchronizes the service catalog.
     Catalog(phalanx_services::CatalogRequest) -> Opaque;
     /// Asks for the receiver's share of a selection of connections, given the IDs of the members that send none. The
-    /// reply is `None` if the receiver is busy. Since version 0.3.
+    /// reply is `None` if the receiver is busy.
     Connections(Vec<u32>, phalanx_status::Selection) -> Option<phalanx_status::Share>;
     /// Asks for the receiver's list of NAT backends, with its digest. It is sent only to members that gossip one.
     NatReplies() -> Option<(u32, Vec<NatReply>)>;
-    /// Asks whether each backend that the receiver has a check result for is usable. Since version 0.4.
+    /// Asks whether each backend that the receiver has a check result for is usable.
     CheckResults() -> Vec<(ServiceBackend, bool)>;
-    /// Asks for the receiver's own problems. Since version 0.4.
+    /// Asks for the receiver's own problems.
     Problems() -> Json<Vec<phalanx_admin::ClusterProblem>>;
-    /// Asks for the receiver's own events. Since version 0.4.
+    /// Asks for the receiver's own events.
     Events(Json<phalanx_admin::EventQuery>) -> Json<Vec<phalanx_admin::Event>>;
-    /// Asks what the receiver has counted since the member with this ID failed or left. Since version 0.4.
+    /// Asks what the receiver has counted since the member with this ID failed or left.
     Failover(u32) -> Option<phalanx_status::failover::FailoverShare>;
-    /// Like [`Connections`], and also asks for the numbers of connections by the client's prefix. Since version 0.4.
+    /// Like [`Connections`], and also asks for the numbers of connections by the client's prefix.
     TopClients(Vec<u32>, phalanx_status::Selection, phalanx_status::Grouping) -> Option<(phalanx_status::Share, phalanx_status::Tally)>;
-    /// Asks for the recent outcomes of the handshakes with these services' backends. Since version 0.4.
+    /// Asks for the recent outcomes of the handshakes with these services' backends.
     Handshakes(std::collections::BTreeSet<ServiceKey>) -> Vec<(ServiceBackend, phalanx_status::handshakes::Evidence)>;
-    /// Asks for the results of the receiver's `phalanx doctor` tests, at most this many milliseconds old. Since version 0.4.
+    /// Asks for the results of the receiver's `phalanx doctor` tests, at most this many milliseconds old.
     Examine(u64) -> Json<Option<(u64, Vec<phalanx_admin::DoctorCheck>)>>;
-    /// Asks for the receiver's time and MAC addresses. Since version 0.4.
+    /// Asks for the receiver's time and MAC addresses.
     DescribeHost() -> Json<phalanx_doctor::HostInfo>;
-    /// Asks which of the sender's probes of a source address filter arrive. Since version 0.4.
+    /// Asks which of the sender's probes of a source address filter arrive.
     WatchProbes(phalanx_doctor::Watch) -> Option<[bool; 2]>;
-    /// Has the receiver forget the failed member with this ID, and asks whether it was listed. Since version 0.5.
+    /// Has the receiver forget the failed member with this ID, and asks whether it was listed.
     Forget(u32) -> bool;
-    /// Asks for the flows of this service that the receiver owns, by backend. Since version 0.5.
+    /// Asks for the flows of this service that the receiver owns, by backend.
     CountFlows(ServiceKey) -> super::status::FlowCount;
-    /// Has the receiver evict some of its flows. Since version 0.5.
+    /// Has the receiver evict some of its flows.
     Evict(super::status::EvictionOrder) -> bool;
-    /// Like [`Connections`], with the addresses and ports that backends see with source NAT. Since version 0.5.
+    /// Like [`Connections`], with the addresses and ports that backends see with source NAT.
     SourcedConnections(Vec<u32>, phalanx_status::Selection, Option<SocketAddr>) -> Option<SourcedShare>;
-    /// Has the receiver release the pins that this service had before this timestamp. Since version 0.6.
+    /// Has the receiver release the pins that this service had before this timestamp.
     ReleasePins(ServiceKey, u64) -> bool;
-    /// Asks which of the sender's probes of a stateful filter arrive. Since version 0.6.
+    /// Asks which of the sender's probes of a stateful filter arrive.
     WatchSegments(phalanx_doctor::Watch) -> Option<[bool; 2]>;
     /// Like [`Serves`]. The receiver serves one of the second list only if it also reaches its clients, and has a route to
-    /// the one that is named. Since version 0.7.
+    /// the one that is named.
     ServesClients(Vec<ServiceKey>, Vec<(ServiceKey, Option<IpAddr>)>) -> phalanx_fitness::Serves;
-    /// Like [`PushPull`], for the directory of all sites. Since version 0.7.
+    /// Like [`PushPull`], for the directory of all sites.
     DirectoryState(Vec<u8>) -> Opaque;
-    /// Has the receiver act for its site. Since version 0.7.
+    /// Has the receiver act for its site.
     AtSite(Json<super::site_requests::SiteRequest>) -> Json<super::site_requests::SiteReply>;
-    /// Asks for the gateways of the receiver's default routes. Since version 0.7.
+    /// Asks for the gateways of the receiver's default routes.
     Gateways() -> Vec<IpAddr>;
-    /// Asks how the receiver itself sees each site. Since version 0.7.
+    /// Asks how the receiver itself sees each site.
     Sites() -> Json<Vec<phalanx_admin::SiteStatus>>;
-    /// Withdraws the sender's votes against these backends, which it may be about to use. Since version 0.9.
+    /// Withdraws the sender's votes against these backends, which it may be about to use.
     WithdrawVotes(Vec<ServiceBackend>) -> bool;
-    /// Asks how long ago the receiver last forwarded a reply of each of these UDP services with NAT. Since version 0.9.
+    /// Asks how long ago the receiver last forwarded a reply of each of these UDP services with NAT.
     ReplyAges(std::collections::BTreeSet<ServiceKey>) -> Vec<(ServiceKey, Duration)>;
 }
 
@@ -161,8 +161,8 @@ impl<T: DeserializeOwned> Reply for T {
     }
 }
 
-/// A share of connections, with the source of each, and since version 0.8 whether it has closed cleanly.
-pub(super) type SourcedShare = (Vec<Option<SocketAddr>>, phalanx_status::Share, Appended<Vec<bool>>);
+/// A share of connections, with the source of each, and whether it has closed cleanly.
+pub(super) type SourcedShare = (Vec<Option<SocketAddr>>, phalanx_status::Share, Vec<bool>);
 
 /// A reply that another crate encodes and decodes.
 pub(super) struct Opaque(pub(super) Vec<u8>);
@@ -170,16 +170,6 @@ pub(super) struct Opaque(pub(super) Vec<u8>);
 impl Reply for Opaque {
     fn decode(bytes: Vec<u8>) -> postcard::Result<Self> {
         Ok(Self(bytes))
-    }
-}
-
-/// A value that a later version has appended to a message. Older versions send none, which decodes as the default.
-#[derive(Debug, Serialize)]
-pub(super) struct Appended<T>(pub(super) T);
-
-impl<'de, T: Default + Deserialize<'de>> Deserialize<'de> for Appended<T> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(Self(T::deserialize(deserializer).unwrap_or_default()))
     }
 }
 
@@ -287,7 +277,7 @@ impl Peers {
         let body =
             body.as_ref().map_err(|error| NoReply::Silent(format!("cannot encode the request: {error}")))?;
         match self.request(to, body, limits.timeout, limits.max_bytes).await {
-            // A version that does not know a request resets the stream, or finishes it without a reply.
+            // A member that is shutting down, or does not know a request, resets the stream, or finishes it without a reply.
             Ok(bytes) if bytes.is_empty() => Err(NoReply::Unsupported),
             Err(error) if is_unsupported(&error) => Err(NoReply::Unsupported),
             Ok(bytes) => T::decode(bytes).map_err(|error| {
@@ -298,63 +288,33 @@ impl Peers {
     }
 }
 
-impl From<WireOverrides> for Overrides {
-    fn from(
-        WireOverrides { records, identities, nat, blocks, sites, replaced_weights }: WireOverrides,
-    ) -> Self {
-        Self(
-            records,
-            Appended(identities),
-            Appended(nat),
-            Appended(blocks),
-            Appended(sites),
-            Appended(replaced_weights),
-        )
-    }
-}
-
-impl From<Overrides> for WireOverrides {
-    fn from(
-        Overrides(
-            records,
-            Appended(identities),
-            Appended(nat),
-            Appended(blocks),
-            Appended(sites),
-            Appended(replaced_weights),
-        ): Overrides,
-    ) -> Self {
-        Self { records, identities, nat, blocks, sites, replaced_weights }
-    }
-}
-
 /// The reply to [`Overrides`], which the receiver sends once it has the sender's overrides in force.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct OverridesReply {
     records: Vec<WireOverride>,
-    identities: Appended<Vec<Option<WireIdentity>>>,
-    not_stored: Appended<Option<String>>,
-    nat: Appended<Vec<WireNatOverride>>,
-    blocks: Appended<Vec<WireBlock>>,
-    sites: Appended<Vec<WireSite>>,
-    replaced_weights: Appended<Vec<WireReplacedWeight>>,
+    identities: Vec<Option<WireIdentity>>,
+    not_stored: Option<String>,
+    nat: Vec<WireNatOverride>,
+    blocks: Vec<WireBlock>,
+    sites: Vec<WireSite>,
+    replaced_weights: Vec<WireReplacedWeight>,
 }
 
 impl OverridesReply {
     pub(super) fn new(own: WireOverrides, not_stored: Option<String>) -> Self {
-        let Overrides(records, identities, nat, blocks, sites, replaced_weights) = own.into();
-        Self { records, identities, not_stored: Appended(not_stored), nat, blocks, sites, replaced_weights }
+        let WireOverrides { records, identities, nat, blocks, sites, replaced_weights } = own;
+        Self { records, identities, not_stored, nat, blocks, sites, replaced_weights }
     }
 
     /// The reason why the receiver could not store the overrides.
     pub(super) fn not_stored(&self) -> Option<&str> {
-        self.not_stored.0.as_deref()
+        self.not_stored.as_deref()
     }
 
     /// The receiver's overrides.
     pub(super) fn into_overrides(self) -> WireOverrides {
-        Overrides(self.records, self.identities, self.nat, self.blocks, self.sites, self.replaced_weights)
-            .into()
+        let Self { records, identities, not_stored: _, nat, blocks, sites, replaced_weights } = self;
+        WireOverrides { records, identities, nat, blocks, sites, replaced_weights }
     }
 }
 
@@ -371,18 +331,10 @@ pub(super) struct HeldFlow {
     pub protected: bool,
     /// The flow's idle time in milliseconds.
     pub idle_ms: u32,
-    /// The record is dormant. Versions before 0.5 do not send this, which postcard reports as an error.
-    #[serde(deserialize_with = "absent_as_default")]
+    /// The record is dormant.
     pub dormant: bool,
-    /// The flow's source number with source NAT, or 0. Versions before 0.5 do not send this either.
-    #[serde(deserialize_with = "absent_as_default")]
+    /// The flow's source number with source NAT, or 0.
     pub source: u8,
-}
-
-fn absent_as_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
-    deserializer: D,
-) -> Result<T, D::Error> {
-    Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
 impl HeldFlow {

@@ -67,3 +67,17 @@ fn every_request_and_reply_keeps_its_released_bytes() {
         }
     }
 }
+
+#[test]
+fn message_that_is_cut_short_is_an_error() {
+    for (name, reply) in REQUESTS {
+        let reply = reply.map(|reencode| (format!("{name}.reply"), reencode));
+        for (name, reencode) in [((*name).to_owned(), reencode_request as Reencode)].into_iter().chain(reply)
+        {
+            for sample in lines(RELEASED, &name).into_iter().filter(|line| !line.contains(" json ")) {
+                let bytes = from_hex(sample);
+                assert!((0..bytes.len()).all(|length| reencode(&bytes[..length]).is_err()), "{name}");
+            }
+        }
+    }
+}

@@ -14,7 +14,7 @@ use super::handshakes::HandshakeCounter;
 use super::shared_query::SharedQuery;
 use super::traffic::Sampler;
 use super::{MemberHandle, lock, run_blocking};
-use crate::daemon::peer_rpc::{self, Appended, Responder};
+use crate::daemon::peer_rpc::{self, Responder};
 use crate::daemon::peers::REQUEST_TIMEOUT;
 
 /// The latest connection counts, cached for the admin API.
@@ -83,7 +83,7 @@ impl Counter {
         request: peer_rpc::Usage,
         reply: Responder<Report>,
     ) {
-        let peer_rpc::Usage(absent, Appended(is_incremental)) = request;
+        let peer_rpc::Usage(absent, is_incremental) = request;
         let counting = if is_incremental { Counting::Incremental } else { Counting::Exact };
         let counter = Arc::clone(self);
         self.member.runtime.spawn_blocking(move || {
@@ -131,7 +131,7 @@ impl Counter {
                 }
                 let request = peer_rpc::Usage(
                     absent.iter().map(|id| id.0).collect(),
-                    Appended(counting == Counting::Incremental),
+                    counting == Counting::Incremental,
                 );
                 counter.member.ask_peer(id, request, REQUEST_TIMEOUT).await
             }

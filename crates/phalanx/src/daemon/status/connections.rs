@@ -62,7 +62,7 @@ impl ConnectionList {
                     let (absent, wanted) = (absent.iter().map(|id| id.0).collect(), selection.source);
                     let request = peer_rpc::SourcedConnections(absent, selection, wanted);
                     let reply = list.member.ask_peer(id, request, Scanner::TIMEOUT).await?;
-                    reply.map(|(sources, share, closed)| share.with_sources(sources).with_closed(closed.0))
+                    reply.map(|(sources, share, closed)| share.with_sources(sources).with_closed(closed))
                 } else {
                     let request = peer_rpc::Connections(absent.iter().map(|id| id.0).collect(), selection);
                     list.member.ask_peer(id, request, Scanner::TIMEOUT).await?
@@ -123,7 +123,7 @@ impl ConnectionList {
         self.member.runtime.spawn(async move {
             let share = list.scanner.share(selection, absent).await;
             reply.send(&share.map(|share| {
-                let closed = peer_rpc::Appended(share.closed());
+                let closed = share.closed();
                 (share.sources(), share, closed)
             }));
         });

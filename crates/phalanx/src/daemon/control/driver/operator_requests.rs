@@ -154,7 +154,7 @@ impl ControlDriver {
         done.warnings.extend(self.overrides.warn_of_shortened(now, &requests));
         self.overrides.exchange.set(now, wall_ms(), local, requests);
         let confirmation = Confirmation::new(&self.cluster, local, &self.known_members);
-        let request = peer_rpc::Overrides::from(self.overrides.current().to_wire(now));
+        let request = peer_rpc::Overrides(self.overrides.current().to_wire(now));
         let replies = self.links.peers().ask_all(confirmation.members(), request, peer_rpc::Limits::DEFAULT);
         let stored = self.overrides_in_force(now);
         let finished = self.finished.clone();

@@ -172,6 +172,16 @@ fn override_follows_the_identity_whatever_the_receiver_calls_it() {
 }
 
 #[test]
+fn record_without_an_identity_is_ignored() {
+    let now = crate::test_epoch();
+    let whole = drained(now).to_wire(now);
+    let damaged = WireOverrides { identities: Vec::new(), ..whole.clone() };
+    assert_eq!(whole.first_unidentified(), None);
+    assert_eq!(damaged.first_unidentified(), Some(("web", [10, 0, 2, 21].into())));
+    assert_eq!(member(["web", "api"]).merge(now, damaged), []);
+}
+
+#[test]
 fn nat_backends_on_one_address_have_separate_records() {
     let now = crate::test_epoch();
     let nat =

@@ -37,6 +37,15 @@ impl WireOverrides {
         self.records.is_empty() && self.nat.is_empty() && self.blocks.is_empty() && self.sites.is_empty()
     }
 
+    /// Returns the service's name and the address of the first backend whose record lacks an identity, and is thus ignored.
+    pub fn first_unidentified(&self) -> Option<(&str, IpAddr)> {
+        let identities = self.identities.iter().chain(std::iter::repeat(&None));
+        self.records.iter().zip(identities).find_map(|(record, identity)| match (&record.subject, identity) {
+            (WireSubject::Backend(name, address), None) => Some((name.as_str(), *address)),
+            _ => None,
+        })
+    }
+
     /// Returns each record with its service's identity and its backend's port, as far as it has them.
     pub(super) fn into_entries(
         self,

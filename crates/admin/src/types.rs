@@ -432,8 +432,6 @@ pub struct BackendStatus {
 #[serde(rename_all = "lowercase")]
 pub enum BackendHealth {
     /// The backend has no health check, or its check has not decided yet.
-    // Version 0.3 sends "unknown" for the second case.
-    #[serde(alias = "unknown")]
     Unchecked,
     /// The backend passes its checks.
     Healthy,

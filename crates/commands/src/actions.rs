@@ -7,7 +7,7 @@ use anyhow::bail;
 use hyper::{Method, StatusCode};
 use phalanx_admin::{Done, Health, LeaveOrder, Order, Reload};
 
-use crate::client::{Client, Request, failure_after, lacks_route};
+use crate::client::{Client, Request, failure_after};
 use crate::drain_progress::awaits_routers;
 use crate::drain_wait::{POLL_INTERVAL, millis};
 use crate::output::{EXIT_USAGE, print, print_error, print_json};
@@ -160,9 +160,6 @@ pub(crate) async fn reload(Daemon { connection, json }: &Daemon) -> anyhow::Resu
     let result: Reload = match response.status() {
         // A refused reload has status 422 and the usual body.
         StatusCode::OK | StatusCode::UNPROCESSABLE_ENTITY => client.parse(&response)?,
-        _ if lacks_route(&response) => {
-            bail!("{}: the running daemon is too old for this command: send it SIGHUP instead", client.name())
-        }
         _ => return Err(client.refusal(&response)),
     };
     let (summary, details) = text::reload(&result);

@@ -115,10 +115,6 @@ impl Client {
         Self { fallback: Some(Box::new(fallback)), ..self }
     }
 
-    pub(crate) fn name(&self) -> &str {
-        &self.name
-    }
-
     /// Returns the daemon's Unix socket, if the client uses it.
     pub(crate) fn socket(&self) -> Option<&Path> {
         match &self.transport {
@@ -260,7 +256,7 @@ pub(crate) fn failure_as_json(error: &anyhow::Error) -> Map<String, Value> {
 
 /// Returns true if a daemon does not know the request's route or method. In every release, the 404 for an unknown
 /// service, backend or member names its parameter.
-pub(crate) fn lacks_route(response: &Response) -> bool {
+fn lacks_route(response: &Response) -> bool {
     serde_json::from_slice(response.body()).is_ok_and(|ErrorBody { parameter, .. }| match response.status() {
         StatusCode::NOT_FOUND => parameter.is_none(),
         status => status == StatusCode::METHOD_NOT_ALLOWED,

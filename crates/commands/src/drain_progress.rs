@@ -101,8 +101,7 @@ impl DrainedBackend {
         let Self { service: (_, _, protocol), name } = self;
         let Some(coverage) = &services.coverage else {
             return DrainProgress::Uncertain(
-                "the daemon does not count the cluster's connections: is it older than this command?"
-                    .to_owned(),
+                "the daemon could not count the cluster's connections".to_owned(),
             );
         };
         let backends = self.statuses(services);

@@ -12,7 +12,6 @@ mod block;
 mod catalog;
 mod client;
 mod cluster_support;
-mod compat_v0_3;
 mod connection;
 mod doctor;
 mod drain_progress;

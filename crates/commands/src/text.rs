@@ -16,7 +16,6 @@ pub(crate) use self::explain::explain;
 pub(crate) use self::on_call::{events, problems, top};
 pub(crate) use self::overview::{reload, status};
 pub(crate) use self::traffic::{rates, stats};
-use crate::compat_v0_3;
 
 mod catalog;
 mod connections;
@@ -57,7 +56,7 @@ pub(crate) fn members(answer: &Members) -> String {
             member.address.to_string(),
             dash(&member.site),
             if member.weight == 0 { "director".to_owned() } else { member.weight.to_string() },
-            match (compat_v0_3::pending_weight(member), &member.waits) {
+            match (member.pending_weight, &member.waits) {
                 (Some(weight), _) => format!("{}, waiting for weight {weight}", member.state),
                 (None, Some(what)) => format!("{}, waiting {what}", member.state),
                 (None, None) => member.state.clone(),
@@ -136,7 +135,7 @@ fn overridden(set: &Override, now_ms: u64, names: &MemberNames) -> String {
 
 /// Formats the output of `phalanx services`.
 pub(crate) fn services(answer: &Services, names: &MemberNames) -> String {
-    // An older daemon reports only the records in its own flow table.
+    // A daemon that cannot count the cluster's connections reports the records in its own flow table.
     let counts: &[&str] = if answer.coverage.is_some() { &["active", "closing"] } else { &["flows"] };
     let head = ["service", "address", "method", "source", "backend", "weight", "drain", "health"];
     let has_names =
@@ -370,7 +369,7 @@ mod tests {
             boot: 1,
             generation: 1,
             cache: false,
-            version: "0.1.0".into(),
+            version: "0.9.0".into(),
             admin_address: None,
             view_digest: digest.into(),
             waits: (id == 2).then(|| "to leave".into()),
@@ -411,7 +410,12 @@ mod tests {
         assert_eq!(lines[6], "warning: backends differ");
         assert_eq!(
             lines[7..],
-            ["", "site   members  flows at risk", "oslo   2        3", "paris  2        0"]
+            [
+                "",
+                "site   members  flows at risk  alive  lost  round trip  state",
+                "oslo   2        3              0      0     -           no known members",
+                "paris  2        0              0      0     -           no known members"
+            ]
         );
     }
 
@@ -531,7 +535,7 @@ mod tests {
         // The backend's site is unreachable.
         answer.services[0].backends[0].usage = None;
         assert!(services(&answer, &MemberNames::default()).contains("UNHEALTHY  -       -"));
-        // An older daemon reports only its own number of flow records, not the cluster's.
+        // The daemon could not count the cluster's connections.
         (answer.coverage, answer.services[0].usage, answer.services[0].backends[0].usage) =
             (None, None, None);
         let text = services(&answer, &MemberNames::default());

@@ -140,7 +140,7 @@ impl AdminSource for Fake {
     }
 
     async fn overview(self: Arc<Self>, _: Freshness) -> Overview {
-        let (version, uptime_ms) = ("0.3.0".to_owned(), 93_784_000);
+        let (version, uptime_ms) = ("0.9.0".to_owned(), 93_784_000);
         Overview {
             cluster: "lab".into(),
             local: 1,
@@ -233,7 +233,7 @@ impl AdminSource for Fake {
                 boot: u64::MAX,
                 generation: 3,
                 cache: false,
-                version: "0.1.0".into(),
+                version: "0.9.0".into(),
                 admin_address: None,
                 view_digest: "00000000000000ff".into(),
                 waits: None,

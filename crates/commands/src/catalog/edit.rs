@@ -11,7 +11,6 @@ use phalanx_config::{ConfigError, ConfigErrorKind, printable};
 use crate::Daemon;
 use crate::actions::author;
 use crate::client::{Client, Request, Response, escaped, failure_as_json};
-use crate::compat_v0_3;
 use crate::output::{print, print_error, print_json, report_config_errors, report_invalid_file};
 use crate::text::{self, Detail};
 
@@ -105,8 +104,8 @@ impl EditOptions {
         } else {
             let notes = result.notes.iter().map(|note| format!("note: {}\n", printable(note)));
             let printed = print(&(describe(&result) + &notes.collect::<String>()));
-            for warning in compat_v0_3::warning_details(&result) {
-                print_error(&warning_line(&warning, file));
+            for warning in &result.warning_details {
+                print_error(&warning_line(warning, file));
             }
             for line in phalanx_config::first::<String>(
                 result.problems.iter().map(|one| format!("{}: {}", one.code, one.detail)),
@@ -139,7 +138,7 @@ struct Invalid {
 /// Converts an error to the type that `phalanx check` prints. A body that was built from flags has no useful lines.
 fn config_error(error: FieldError, file: Option<&Path>) -> ConfigError {
     let kind =
-        if compat_v0_3::counts_omitted(&error) { ConfigErrorKind::More } else { ConfigErrorKind::Value };
+        if error.counts_omitted == Some(true) { ConfigErrorKind::More } else { ConfigErrorKind::Value };
     let FieldError { field, line, message, .. } = error;
     let (file, line) = file.map_or((Path::new("phalanx"), 0), |file| (file, line));
     ConfigError { file: file.to_owned(), line, field, kind, message }

@@ -57,7 +57,7 @@ pub(super) fn advice(error: &io::Error) -> &'static str {
         Some(rustls::Error::InvalidCertificate(_)) => {
             "admin.tls_cert must be a current server certificate, and not a CA certificate"
         }
-        _ => "check that the daemon has admin.tls_cert, and is not too old for TLS",
+        _ => "check that the daemon has admin.tls_cert",
     }
 }
 

@@ -38,7 +38,7 @@ pub(crate) fn report(report: &DoctorReport, names: &MemberNames, all: bool) -> S
     if !report.missing.is_empty() {
         let _ = writeln!(
             out,
-            "\nuntested: everything on {}, which did not reply or is older than version 0.4\n  remedy: run `phalanx doctor` there, and check that `phalanx members` shows it and its site as reachable, and that cluster.gossip_port and cluster.transfer_port pass to it",
+            "\nuntested: everything on {}, which did not reply\n  remedy: run `phalanx doctor` there, and check that `phalanx members` shows it and its site as reachable, and that cluster.gossip_port and cluster.transfer_port pass to it",
             members(&report.missing, names)
         );
     }

@@ -149,9 +149,7 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
         }
     }
     let uncounted = overview.coverage.iter().flat_map(|coverage| &coverage.warnings);
-    // An older daemon reports only its own warnings.
-    let own = overview.warnings.iter().filter(|_| overview.problems.is_none());
-    let notes = own.chain(&health.notes).chain(uncounted).filter(|note| !health.reasons.contains(note));
+    let notes = health.notes.iter().chain(uncounted).filter(|note| !health.reasons.contains(note));
     let problems = overview.problems.iter().flat_map(phalanx_admin::ClusterProblems::shown);
     let problems = problems.filter(|problem| !has_own_section(problem, *local));
     let problems =
@@ -373,12 +371,12 @@ mod tests {
 member lb1 of cluster lab: NOT READY
   the forwarder is not responding
 cluster: no problems
-version 0.3.0, xdp forwarder, up 1d 2h
+version 0.9.0, xdp forwarder, up 1d 2h
 services: 1, backends: 1
 cluster connections: 5 active, 81 closing, 0 new per second
 
 member  address    state        weight  version  uptime  active  name  flow table
-1*      10.0.1.11  active       100     0.3.0    1d 2h   5       lb1   86 of 1000
+1*      10.0.1.11  active       100     0.9.0    1d 2h   5       lb1   86 of 1000
 2       ?          LOST 5s ago
 
 VIP        advertised by

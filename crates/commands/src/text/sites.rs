@@ -7,9 +7,6 @@ use phalanx_admin::SiteStatus;
 
 use super::columns;
 
-/// The columns that a daemon before version 0.7 can fill.
-const OLD_COLUMNS: usize = 3;
-
 /// Formats the sites as a table, followed by the links that are down.
 pub(super) fn sites(sites: &[SiteStatus]) -> String {
     let head = ["site", "members", "flows at risk", "alive", "lost", "round trip", "state"];
@@ -33,9 +30,6 @@ pub(super) fn sites(sites: &[SiteStatus]) -> String {
         for link in site.links.iter().filter(|link| !link.reachable) {
             down.insert((Ord::min(&site.name, &link.to), Ord::max(&site.name, &link.to)));
         }
-    }
-    if sites.iter().all(|site| site.reachable.is_none()) {
-        rows.iter_mut().for_each(|row| row.truncate(OLD_COLUMNS));
     }
     let mut out = columns(&rows);
     for (one, other) in down {

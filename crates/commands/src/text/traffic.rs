@@ -21,7 +21,7 @@ pub(crate) fn rates(answer: &Services) -> String {
 
 /// A line for each service, and below it one for each of its backends.
 fn table(answer: &Services, heads: [&str; 3], numbers: impl Fn(&Traffic) -> [u64; 3]) -> String {
-    // An older daemon reports no traffic counters.
+    // A backend of another site has no counters here.
     let cells = |traffic: &Option<Traffic>| {
         traffic.as_ref().map_or(["?"; 3].map(str::to_owned), |t| numbers(t).map(short))
     };

@@ -14,6 +14,7 @@ fn added(lagging: &[u32]) -> Value {
         "changes": [{ "service": "web", "kind": "added", "fields": [], "backends": [] }],
         "lagging": lagging.collect::<Vec<_>>(),
         "warnings": ["line 3: service.backend: there is none"],
+        "warning_details": [{ "line": 3, "message": "service.backend: there is none" }],
     })
 }
 

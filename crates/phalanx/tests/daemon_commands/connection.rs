@@ -103,16 +103,15 @@ fn old_daemon_is_reported_even_if_it_does_not_read_the_body() {
     let _server = Server::unix(here, 405, json!({ "error": "this route accepts only GET" }));
     run(here, "apply large.toml", &[], "").assert_failed(1, "too old for this command");
 
-    // The response of releases 0.1 and 0.2 to an unknown path.
+    // The response to an unknown path, as when a command is newer than the running daemon.
     let _server = Server::unix(
         here,
         404,
         json!({ "error": "there is nothing here: ask for /v1/members, /v1/services" }),
     );
-    for line in ["service remove web", "backend add web 10.0.2.21", "export --socket admin.sock"] {
+    for line in ["service remove web", "backend add web 10.0.2.21", "export --socket admin.sock", "reload"] {
         run(here, line, &[], "").assert_failed(1, "too old for this command");
     }
-    run(here, "reload", &[], "").assert_failed(1, "send it SIGHUP instead");
     let _server =
         Server::unix(here, 404, json!({ "error": "there is no service web", "parameter": "service" }));
     run(here, "service remove web", &[], "").assert_failed(1, "phalanx: there is no service web");

@@ -5,8 +5,6 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use phalanx_netlink::{Family, Netlink, Rule};
-
 use crate::daemon;
 use crate::output::{EXIT_USAGE, report_config_errors};
 use crate::output::{print, print_error};
@@ -14,16 +12,13 @@ use phalanx_config::{Config, ConfigError, printable};
 use phalanx_services::{StateDirectory, retry_while_running};
 use phalanx_status::Problems;
 
-/// The policy routing rule that version 0.1 used for health checks. A killed 0.1 daemon leaves it behind.
-const LEGACY_RULE: Rule = Rule { family: Family::V4, mark: 0x5058_0001, table: 0x5058, priority: 1000 };
-
 /// The reason why detaching failed or is incomplete.
 #[derive(Debug, thiserror::Error)]
 enum DetachError {
     /// The daemon is running and still uses its pinned programs.
     #[error("{0}: the daemon is still running: stop it, and then run this command again")]
     DaemonRunning(String),
-    /// The daemon is running and has pinned nothing. Version 0.1 exits with status 0 here, and so does this one.
+    /// The daemon is running and has pinned nothing. The command exits with status 0.
     #[error("{0}: the daemon is still running, so nothing was changed")]
     NothingLeftOver(String),
     /// The member's address comes from its Kubernetes Node, and is not stored.
@@ -115,9 +110,6 @@ fn detach_all(config: &Config) -> Result<Vec<String>, DetachError> {
     if phalanx_host::shared_vips::remove(&config.forwarder.interfaces) {
         removed.push("removed the blackhole rules of the NAT VIPs".to_owned());
     }
-    if delete_legacy_rules() {
-        removed.push("removed the ip rule for health checks".to_owned());
-    }
     Ok(removed)
 }
 
@@ -125,11 +117,4 @@ fn detach_pins(directory: &Path) -> Result<Option<String>, DetachError> {
     let shown = printable(&directory.to_string_lossy());
     let was_there = retry_while_running(|| daemon::detach(directory)).map_err(DetachError::of(&shown))?;
     Ok(was_there.then(|| format!("removed the BPF programs and maps pinned in {shown}")))
-}
-
-/// Deletes the routing rules of version 0.1. Returns true if there were any.
-fn delete_legacy_rules() -> bool {
-    let Ok(mut netlink) = Netlink::open() else { return false };
-    let rules = [Family::V4, Family::V6].map(|family| Rule { family, ..LEGACY_RULE });
-    rules.iter().fold(false, |any, rule| netlink.delete_rule(rule).is_ok() | any)
 }

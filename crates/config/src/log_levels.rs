@@ -1,8 +1,8 @@
 //! Parses and validates log levels and filters.
 //!
 //! `tracing-subscriber` treats any word that is not a level as a module name. `level = "warning"` would enable only a
-//! module `warning`, which does not exist, and would suppress everything else, including errors. A filter that matches
-//! nothing is therefore rejected.
+//! module `warning`, which does not exist, and would suppress everything else, including errors. Such a word is
+//! therefore rejected. A target that does not exist is only a warning, because modules move between releases.
 
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
@@ -32,7 +32,7 @@ const LEVELS: [(&str, &str); 14] = [
 ];
 
 /// The crates in this program that log, by their target names.
-const CRATES: [&str; 48] = [
+const CRATES: [&str; 47] = [
     "aya",
     "aya_obj",
     "h2",
@@ -64,8 +64,6 @@ const CRATES: [&str; 48] = [
     "phalanx_membership",
     "phalanx_netlink",
     "phalanx_policy",
-    // The name of `phalanx_replication` in version 0.1. Filters that use it remain valid.
-    "phalanx_rebalancer",
     "phalanx_replication",
     "phalanx_services",
     "phalanx_sim",
@@ -84,63 +82,20 @@ const CRATES: [&str; 48] = [
     "xtask",
 ];
 
-/// The top-level modules of the program, in this or an earlier release.
+/// The top-level modules of the program.
 const MODULES: &[&str] = &[
-    "act",
-    "actions",
     "backend_setup",
     "check",
     "cli",
-    "config",
     "daemon",
     "decap",
     "detach",
-    "health",
-    "http",
     "import",
     "init",
-    "keys",
-    "lab",
     "limits",
-    "log_levels",
     "logging",
     "malloc_arenas",
-    "messages",
-    "output",
-    "path_mtu",
-    "query",
-    "sentences",
     "static_pod",
-    "wait",
-];
-
-/// Log targets of earlier releases whose code has moved, each with its current target. A filter that selects the old
-/// target also selects the new one.
-const MOVED: &[(&str, &str)] = &[
-    ("phalanx::config", "phalanx_config"),
-    ("phalanx::health", "phalanx_health"),
-    ("phalanx::daemon::admin", "phalanx_admin_server"),
-    ("phalanx::daemon::control::resets", "phalanx_verdicts::resets"),
-    ("phalanx::daemon::control::driver::automatic_drains", "phalanx_verdicts::drains"),
-    ("phalanx::daemon::ingress", "phalanx_host::tc_ingress_monitor"),
-    ("phalanx::daemon::interfaces", "phalanx_host::interfaces"),
-    ("phalanx::daemon::leaving", "phalanx_host::drop_after_leave"),
-    ("phalanx::daemon::neighbours", "phalanx_advertise::l2_announcer"),
-    ("phalanx::daemon::next_hops", "phalanx_host::next_hops"),
-    ("phalanx::daemon::notices", "phalanx_status::notices"),
-    ("phalanx::daemon::path_mtu", "phalanx_host::path_mtu"),
-    ("phalanx::daemon::policy", "phalanx_policy"),
-    ("phalanx::daemon::rawsock", "phalanx::daemon::forwarder::rawsock"),
-    ("phalanx::daemon::routes", "phalanx_advertise::routes"),
-    ("phalanx::daemon::xdp", "phalanx::daemon::forwarder::xdp"),
-    ("phalanx_admin::access_level", "phalanx_admin_server::access_level"),
-    ("phalanx_admin::caller", "phalanx_admin_server::caller"),
-    ("phalanx::daemon::policy::pins", "phalanx_policy::backends::pins"),
-    ("phalanx::daemon::policy::site_reach", "phalanx_policy::sites::site_reach"),
-    ("phalanx::daemon::policy::sources", "phalanx_policy::backends::sources"),
-    ("phalanx_policy::pins", "phalanx_policy::backends::pins"),
-    ("phalanx_policy::site_reach", "phalanx_policy::sites::site_reach"),
-    ("phalanx_policy::sources", "phalanx_policy::backends::sources"),
 ];
 
 /// A validated log filter.
@@ -200,8 +155,13 @@ impl Levels {
             }
             directives.push(format!("{target}={level}"));
         }
+        // A word alone is probably a misspelt level.
+        let names_target = text.contains(['=', ':', '_']);
+        if !matches_something && names_target {
+            directives.insert(0, "info".to_owned());
+        }
         let filter = directives.join(",");
-        if !matches_something || EnvFilter::builder().parse(&filter).is_err() {
+        if !matches_something && !names_target || EnvFilter::builder().parse(&filter).is_err() {
             return Err(refused());
         }
         if !logs_errors && warnings.is_empty() {
@@ -211,23 +171,6 @@ impl Levels {
         }
         Ok(Self { filter, warnings })
     }
-}
-
-/// Extends a filter, so that its directives for the log targets of earlier releases also apply to the current ones.
-pub fn with_moved_targets(filter: &str) -> String {
-    let mut directives: Vec<(&str, &str)> =
-        filter.split(',').filter_map(|directive| directive.split_once('=')).collect();
-    // Of two directives for one target the later wins, so the more specific one must come last.
-    directives.sort_by_key(|(target, _)| target.len());
-    let mut added = String::new();
-    for (target, level) in directives.into_iter().filter(|(target, _)| target.contains("::")) {
-        for &(old, new) in MOVED {
-            if let Some(below) = target.strip_prefix(old).or_else(|| old.starts_with(target).then_some("")) {
-                added.extend([new, below, "=", level, ","]);
-            }
-        }
-    }
-    added + filter
 }
 
 fn level(name: &str) -> Option<&'static str> {
@@ -273,7 +216,6 @@ mod tests {
             ("info,", "info"),
             ("phalanx", "phalanx=trace"),
             ("phalanx::daemon=warning,error", "phalanx::daemon=warn,error"),
-            ("info,phalanx_rebalancer::codec=debug", "info,phalanx_rebalancer::codec=debug"),
         ] {
             assert_eq!(filter(text), means, "{text:?}");
             assert_eq!(Levels::parse(text).unwrap().warnings, [""; 0], "{text:?}");
@@ -282,19 +224,7 @@ mod tests {
 
     #[test]
     fn filter_that_would_disable_logging_is_rejected() {
-        for text in [
-            "",
-            " ",
-            ",",
-            "verbose",
-            "inof",
-            "all",
-            "phalnax=debug",
-            "info=phalanx",
-            "a=b=c",
-            "phalanx=loud",
-            "[x",
-        ] {
+        for text in ["", " ", ",", "verbose", "inof", "all", "info=phalanx", "a=b=c", "phalanx=loud", "[x"] {
             assert!(Levels::parse(text).is_err(), "{text:?}");
         }
         assert_eq!(Levels::parse("inof"), Err(Some("info")));
@@ -316,31 +246,20 @@ mod tests {
         assert_eq!(Levels::parse("info,[request{id=1}]=trace").unwrap().warnings, [""; 0]);
     }
 
+    #[test]
+    fn filter_with_only_unknown_targets_is_a_warning_and_logs_at_the_default_level() {
+        for text in ["phalanx::health=debug", "phalanx_rebalancer", "phalnax=debug"] {
+            let Levels { filter, warnings } = Levels::parse(text).unwrap();
+            assert!(filter.starts_with("info,"), "{filter}");
+            assert!(warnings.len() == 1 && warnings[0].contains("no log target is named"), "{warnings:?}");
+        }
+    }
+
     /// Negative control: `tracing-subscriber` itself accepts a misspelt level, and then logs nothing.
     #[test]
     fn env_filter_treats_a_misspelt_level_as_a_module() {
         let filter = EnvFilter::builder().parse("inof").expect("EnvFilter accepts it");
         assert_eq!(filter.to_string(), "inof=trace");
-    }
-
-    #[test]
-    fn filter_for_a_moved_module_selects_its_new_target() {
-        let enables = |filter: &str, target| {
-            let targets: tracing_subscriber::filter::Targets = filter.parse().unwrap();
-            targets.would_enable(target, &tracing::Level::DEBUG)
-        };
-        for (filter, target, is_enabled) in [
-            ("info,phalanx::health=debug", "phalanx_health::driver", true),
-            ("info,phalanx::health::driver=debug", "phalanx_health::driver", true),
-            ("info,phalanx::health::tap=debug", "phalanx_health::driver", false),
-            ("info,phalanx_admin::caller=debug", "phalanx_admin_server::caller", true),
-            ("info,phalanx::daemon=debug", "phalanx_host::next_hops", true),
-            ("phalanx::daemon::routes=warn,phalanx::daemon=debug", "phalanx_advertise::routes", false),
-            ("phalanx::daemon=debug,phalanx_advertise::routes=warn", "phalanx_advertise::routes", false),
-        ] {
-            assert_eq!(enables(&with_moved_targets(filter), target), is_enabled, "{filter}");
-            assert!(!enables(filter, target), "negative control: {filter}");
-        }
     }
 
     #[test]

@@ -629,7 +629,7 @@ fn partly_effective_settings_are_warnings() {
 
 #[test]
 fn log_level_that_matches_nothing_is_rejected() {
-    for level in ["verbose", "inof", "", "phalnax=debug"] {
+    for level in ["verbose", "inof", ""] {
         let reported = single_error("[forwarder]", &format!("[log]\nlevel = \"{level}\"\n[forwarder]"));
         assert_error(&reported, 9, &["log.level", "\"info\""]);
     }
@@ -637,6 +637,11 @@ fn log_level_that_matches_nothing_is_rejected() {
         good(&SMALL.replace("[forwarder]", &format!("[log]\nlevel = \"{level}\"\n[forwarder]"))).log.level
     };
     assert_eq!((level("warning"), level(" info")), ("warn".to_owned(), "info".to_owned()));
+    assert_eq!(
+        level("phalanx::health=debug"),
+        "info,phalanx::health=debug",
+        "an unknown target is only a warning"
+    );
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use tracing_appender::non_blocking::{ErrorCounter, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::EnvFilter;
 
-use phalanx_config::log_levels::{EXPECTED, Levels, with_moved_targets};
+use phalanx_config::log_levels::{EXPECTED, Levels};
 use phalanx_config::{LogConfig, LogFormat, method_name, shown};
 use phalanx_flow::{BackendId, Method};
 use phalanx_forwarder::BackendKey;
@@ -46,8 +46,7 @@ pub fn start(config: &LogConfig) -> Logging {
     let builder = tracing_subscriber::fmt()
         // The log level was validated when the configuration was read.
         .with_env_filter(
-            EnvFilter::try_new(with_moved_targets(&without_kube_client(&filter)))
-                .unwrap_or_else(|_| EnvFilter::new("info")),
+            EnvFilter::try_new(without_kube_client(&filter)).unwrap_or_else(|_| EnvFilter::new("info")),
         )
         .with_writer(writer)
         .with_ansi(std::io::stderr().is_terminal());

@@ -87,8 +87,8 @@ pub enum Quic {
         /// The time until the reply arrived.
         round_trip: Duration,
     },
-    /// It refused the request, which shows that QUIC works.
-    OlderVersion,
+    /// It refused the request because it is shutting down, which shows that QUIC works.
+    Refused,
     /// It is not connected, or did not reply.
     Silent,
 }

@@ -157,9 +157,7 @@ pub struct Serves {
 fn is_better(reply: &Result<Serves, NoReply>, outage: &Outage, query: &Query) -> bool {
     match reply {
         Ok(theirs) => outage.blocked && !theirs.blocked || serves_more(theirs, outage, query, |_| true),
-        // An old peer is only known to own flows. A member that forwards nothing loses nothing by yielding to it.
-        Err(NoReply::Unsupported) => outage.blocked,
-        Err(NoReply::Silent(_)) => false,
+        Err(_) => false,
     }
 }
 

@@ -337,7 +337,6 @@ mod tests {
     use phalanx_flow::{FlowFlags, FlowKey, Method};
 
     use super::*;
-    use crate::Absence;
 
     const WEB: ServiceKey =
         ServiceKey { address: IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1)), port: 80, protocol: 6 };
@@ -370,10 +369,9 @@ mod tests {
             }
             (id, report(&counts, &absent))
         });
-        let silent = absent.iter().map(|id| (*id, Absence::NoReply));
         let reports = Reports {
             received: reports.collect(),
-            absent: silent.collect(),
+            absent: absent.iter().copied().collect(),
             has_hidden_rows: absent.len() > 1,
             other_sites: crate::OtherSites::default(),
         };
@@ -425,7 +423,7 @@ mod tests {
             let received = (1..).map(MemberId).zip(reports).collect();
             let reports = Reports {
                 received,
-                absent: BTreeMap::new(),
+                absent: BTreeSet::new(),
                 has_hidden_rows: false,
                 other_sites: crate::OtherSites::default(),
             };

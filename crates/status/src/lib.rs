@@ -35,7 +35,7 @@ pub use flow_index::FlowIndex;
 pub use history::History;
 pub use impediments::{Impediment, Impediments};
 pub use lease::Lease;
-pub use member_reports::{Absence, Holders, OtherSites, Reports};
+pub use member_reports::{Holders, OtherSites, Reports};
 pub use overload::OverloadMonitor;
 pub use packet_loss::PacketLossMonitor;
 pub use pause_monitor::PauseMonitor;

@@ -1,7 +1,7 @@
 //! Asks all members for a report on their connections, so that each connection is in exactly one report.
 //!
 //! Several members have a connection's record, so only the first of its holders that can be asked reports it. That is
-//! the owner, or the backup if the owner is suspected, does not reply, or is too old to report.
+//! the owner, or the backup if the owner is suspected or does not reply.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -21,22 +21,13 @@ pub type Holders = [Option<MemberId>; 3];
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Predecessors([Option<MemberId>; 2]);
 
-/// Why a member sent no report.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Absence {
-    /// The member runs this Phalanx version, which does not support the request.
-    Unsupported(String),
-    /// The member is suspected of having failed, or did not reply in time.
-    NoReply,
-}
-
 /// The members' replies to one request.
 #[derive(Clone, Debug)]
 pub struct Reports<T> {
     /// The reports that arrived.
     pub received: BTreeMap<MemberId, T>,
     /// The members that sent none.
-    pub absent: BTreeMap<MemberId, Absence>,
+    pub absent: BTreeSet<MemberId>,
     /// True if all members that have the records of some row of this member's table are absent.
     pub has_hidden_rows: bool,
     /// The sites that have row tables of their own.
@@ -89,14 +80,14 @@ impl<T: Send + 'static> Reports<T> {
         hides_rows: impl FnOnce(&[MemberId]) -> bool,
     ) -> Self
     where
-        F: Future<Output = Result<T, Absence>> + Send + 'static,
+        F: Future<Output = Option<T>> + Send + 'static,
     {
         // A member is not in its own view until it has joined.
-        let (mut members, mut absent) = (vec![local], BTreeMap::new());
+        let (mut members, mut absent) = (vec![local], BTreeSet::new());
         for member in view.members.iter().filter(|member| member.id != local) {
             members.push(member.id);
             if member.liveness != Liveness::Alive {
-                absent.insert(member.id, Absence::NoReply);
+                absent.insert(member.id);
             }
         }
         let mut reports = Self::ask_until_stable(&members, absent, ask, hides_rows).await;
@@ -108,15 +99,15 @@ impl<T: Send + 'static> Reports<T> {
     /// Asks the other members again whenever one does not answer, so that its backups report its connections.
     async fn ask_until_stable<F>(
         members: &[MemberId],
-        mut absent: BTreeMap<MemberId, Absence>,
+        mut absent: BTreeSet<MemberId>,
         ask: impl Fn(MemberId, Vec<MemberId>) -> F,
         hides_rows: impl FnOnce(&[MemberId]) -> bool,
     ) -> Self
     where
-        F: Future<Output = Result<T, Absence>> + Send + 'static,
+        F: Future<Output = Option<T>> + Send + 'static,
     {
         loop {
-            let known: Vec<MemberId> = absent.keys().copied().collect();
+            let known: Vec<MemberId> = absent.iter().copied().collect();
             let (mut requests, mut received) = (JoinSet::new(), BTreeMap::new());
             for &id in members.iter().filter(|id| !known.contains(id)) {
                 let reply = ask(id, known.clone());
@@ -124,8 +115,8 @@ impl<T: Send + 'static> Reports<T> {
             }
             while let Some(Ok((id, reply))) = requests.join_next().await {
                 match reply {
-                    Ok(report) => drop(received.insert(id, report)),
-                    Err(absence) => drop(absent.insert(id, absence)),
+                    Some(report) => drop(received.insert(id, report)),
+                    None => _ = absent.insert(id),
                 }
             }
             if absent.len() == known.len() {
@@ -176,15 +167,8 @@ impl<T> Reports<T> {
         let has_hidden_rows = self.has_hidden_rows || !self.other_sites.with_hidden_rows.is_empty();
         let Wording { subject, covered, hidden, moving } = wording;
         let effect = if has_hidden_rows { hidden } else { covered };
-        let warning = |(id, absence): (&MemberId, &Absence)| match absence {
-            Absence::Unsupported(version) => {
-                format!(
-                    "member {id} runs version {version}, which cannot be asked for its {subject}; {effect}",
-                    id = named(id)
-                )
-            }
-            Absence::NoReply => format!("member {id} did not report its {subject}; {effect}", id = named(id)),
-        };
+        let warning =
+            |id: &MemberId| format!("member {id} did not report its {subject}; {effect}", id = named(id));
         let mut warnings: Vec<String> = self.absent.iter().map(warning).collect();
         warnings.extend(
             self.other_sites
@@ -198,7 +182,7 @@ impl<T> Reports<T> {
         Coverage {
             age_ms: ages.max().unwrap_or_default(),
             complete: is_settled && !has_hidden_rows,
-            missing: self.absent.keys().map(|id| id.0).collect(),
+            missing: self.absent.iter().map(|id| id.0).collect(),
             warnings,
         }
     }
@@ -211,8 +195,8 @@ mod tests {
     #[tokio::test]
     async fn others_are_asked_again_after_a_member_does_not_reply() {
         let [one, two, three] = [1, 2, 3].map(MemberId);
-        let ask = |id, absent| std::future::ready(if id == two { Err(Absence::NoReply) } else { Ok(absent) });
-        let suspected = BTreeMap::from([(three, Absence::NoReply)]);
+        let ask = |id, absent| std::future::ready(if id == two { None } else { Some(absent) });
+        let suspected = BTreeSet::from([three]);
         let reports =
             Reports::ask_until_stable(&[one, two, three], suspected, ask, |absent| absent.len() == 2).await;
         assert_eq!(reports.received, BTreeMap::from([(one, vec![two, three])]));

@@ -52,7 +52,7 @@ pub(crate) fn quic(facts: &Facts, findings: &mut Findings) -> anyhow::Result<()>
         let name = named(peer.member.id);
         let subject = Subject::member(peer.member.id.0);
         match (&peer.quic, peer.member.metadata.transfer_address) {
-            (Quic::Replied { .. } | Quic::OlderVersion, _) => {
+            (Quic::Replied { .. } | Quic::Refused, _) => {
                 findings.pass(subject, format!("member {name} replies over QUIC"));
             }
             (Quic::Silent, Some(address)) => findings.fail(
@@ -107,7 +107,7 @@ pub(crate) fn hand_offs(facts: &Facts, findings: &mut Findings) -> anyhow::Resul
             (Some(true), None) if needs_full_size => findings.untested(
                 subject,
                 format!("small hand-offs reach member {name}, but no full-size probe could be sent"),
-                &format!("upgrade it to version 0.4 or later, and let this host send to its UDP port {port}"),
+                &format!("let this host send to its UDP port {port}"),
             ),
             (Some(true), _) => {
                 findings.pass(subject, format!("hand-offs to member {name} and back pass"));

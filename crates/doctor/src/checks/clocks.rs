@@ -17,7 +17,7 @@ pub(crate) fn check(facts: &Facts, findings: &mut Findings) -> anyhow::Result<()
         let subject = Subject::member(peer.member.id.0);
         let Quic::Replied { host, sent_ms, round_trip } = &peer.quic else {
             let detail = format!("member {name} did not send its time");
-            findings.untested(subject, detail, "let QUIC pass, and upgrade it to version 0.4 or later");
+            findings.untested(subject, detail, "let QUIC pass to that member");
             continue;
         };
         let (least, most) = offset_ms(*sent_ms, *round_trip, host.wall_ms);

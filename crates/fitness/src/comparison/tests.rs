@@ -45,15 +45,13 @@ fn recently_dead_backend_causes_no_demotion() {
 }
 
 #[test]
-fn blocked_member_yields_to_unblocked_peer_of_any_version() {
+fn blocked_member_yields_to_unblocked_peer_that_replies() {
     let now = crate::test_epoch() + Duration::from_secs(100);
     let blocked = Outage { blocked: true, ..outage(now, &[], false) };
     assert!(better(serves(&[], &[80]), &blocked, now));
     assert!(!better(Serves { blocked: true, ..serves(&[], &[]) }, &blocked, now));
-    assert!(is_better(&Err(NoReply::Unsupported), &blocked, &blocked.query(now)));
+    assert!(!is_better(&Err(NoReply::Unsupported), &blocked, &blocked.query(now)), "it is shutting down");
     assert!(!is_better(&Err(NoReply::Silent(String::new())), &blocked, &blocked.query(now)));
-    let ours = outage(now, &[80], true);
-    assert!(!is_better(&Err(NoReply::Unsupported), &ours, &ours.query(now)), "nothing shows that it is");
 }
 
 #[test]
@@ -123,7 +121,7 @@ fn peer_that_reaches_the_clients_needs_no_new_check_of_the_backends() {
     assert!(!better(serves(&[Some(0)], &[443]), &of_clients, now), "it lacks another service");
     assert!(
         !is_better(&Err(NoReply::Unsupported), &of_clients, &of_clients.query(now)),
-        "an earlier release"
+        "it is shutting down"
     );
 }
 

@@ -96,9 +96,7 @@ pub fn outcome_of_forgetting(
             format!("{name} is not listed as down; `phalanx status` shows the lost members"),
         ));
     }
-    let warn = |id: &u32| {
-        format!("member {} did not respond or runs a version before 0.5, and may still list it", named(id))
-    };
+    let warn = |id: &u32| format!("member {} did not respond, and may still list it", named(id));
     let advice = if is_seed {
         "; also remove it from member.seeds on all members, and run `phalanx reload`"
     } else {

@@ -76,7 +76,6 @@ pub fn rebalance(replies: Replies) -> Result<Done, Refusal> {
         };
         sentences.push(format!("site {site}: {}", done.done));
         all.warnings.extend(done.warnings);
-        // A site with a version before 0.7 does not say whether it has changed anything.
         if let Some(changed) = done.changed {
             *all.changed.get_or_insert(false) |= changed;
         }

@@ -6,7 +6,6 @@ use tokio::task::JoinSet;
 
 use super::scanner::MAX_WAITING;
 use super::*;
-use crate::Absence;
 
 /// Connection `n` comes from 198.51.100.`n`. Its service, backend, state and row follow from `n`.
 const COUNT: u8 = 60;
@@ -69,10 +68,9 @@ async fn reports(selection: &Selection, absent: &[u32]) -> Reports<Share> {
         assert!(share.first.len() <= selection.limit as usize);
         received.insert(id, share);
     }
-    let old = absent.iter().map(|id| (*id, Absence::Unsupported("0.2.0".to_owned())));
     Reports {
         received,
-        absent: old.collect(),
+        absent: absent.iter().copied().collect(),
         has_hidden_rows: absent.len() > 1,
         other_sites: crate::OtherSites::default(),
     }
@@ -108,7 +106,7 @@ async fn each_connection_is_listed_and_counted_once() {
 async fn list_is_incomplete_without_owner_and_backup() {
     let Connections { matched, coverage, .. } = list(all(), &[1, 2]).await;
     assert_eq!((matched, coverage.complete, coverage.missing), (40, false, vec![1, 2]));
-    assert!(coverage.warnings[0].contains("version 0.2.0, which cannot be asked for its connections; some"));
+    assert!(coverage.warnings[0].contains("did not report its connections; some"));
 }
 
 #[tokio::test]

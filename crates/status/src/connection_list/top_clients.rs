@@ -95,7 +95,7 @@ fn largest(prefixes: HashMap<IpNet, Counts>, count: usize) -> Vec<(IpNet, Counts
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use std::collections::{BTreeMap, BTreeSet};
     use std::net::Ipv4Addr;
 
     use phalanx_flow::MemberId;
@@ -118,7 +118,7 @@ mod tests {
         let top = top_clients(
             Reports {
                 received,
-                absent: BTreeMap::new(),
+                absent: BTreeSet::new(),
                 has_hidden_rows: false,
                 other_sites: crate::OtherSites::default(),
             },

@@ -1,7 +1,7 @@
 use std::net::Ipv4Addr;
 
 use super::*;
-use crate::{Absence, Counts, Report, Reports};
+use crate::{Counts, Report, Reports};
 
 const WEB: ServiceKey =
     ServiceKey { address: IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), port: 80, protocol: 6 };
@@ -53,7 +53,7 @@ impl Cluster {
         let received = (1..).map(MemberId).zip(self.monitors.iter().map(report)).collect();
         let mut reports = Reports {
             received,
-            absent: BTreeMap::new(),
+            absent: BTreeSet::new(),
             has_hidden_rows: false,
             other_sites: crate::OtherSites::default(),
         };
@@ -116,10 +116,7 @@ fn never_safe_with_a_connection_or_without_every_members_report() {
         cluster.evaluate(|reports| second(reports).backends = [((WEB, PREVIOUS.into()), counts)].into());
     assert_eq!((active.state, &*active.summary), (TakeoverState::Active, "2 connections still go to it"));
     for (takeover, expected) in [
-        (
-            cluster.evaluate(|reports| reports.absent = [(MemberId(3), Absence::NoReply)].into()),
-            "no report from member 3",
-        ),
+        (cluster.evaluate(|reports| reports.absent = [MemberId(3)].into()), "no report from member 3"),
         (cluster.evaluate(|reports| second(reports).takeovers.clear()), "no report from member 2"),
         (
             cluster.evaluate(|reports| second(reports).settled_view = None),

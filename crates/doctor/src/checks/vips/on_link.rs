@@ -152,7 +152,7 @@ fn judge(facts: &Facts, target: &Target<'_>, neighbours: &[Neighbour], findings:
         (Some(id), _) if may_be_elected => findings.untested(
             subject,
             format!("{hosts} answers for {name}, and may be member {id}", id = named(id)),
-            "let QUIC pass to that member, and upgrade it to version 0.4 or later",
+            "let QUIC pass to that member",
         ),
         _ if let Some(id) = lost => findings.fail(
             subject,

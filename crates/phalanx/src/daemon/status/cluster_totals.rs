@@ -127,7 +127,7 @@ impl Counter {
             let counter = Arc::clone(&self);
             async move {
                 if id == counter.member.local {
-                    return Ok(run_blocking(move || counter.usage_report(&absent, counting)).await);
+                    return Some(run_blocking(move || counter.usage_report(&absent, counting)).await);
                 }
                 let request = peer_rpc::Usage(
                     absent.iter().map(|id| id.0).collect(),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use phalanx_admin::{ConnectionQuery, Connections, FlowQuery, Refusal, TopClients, TopQuery};
 use phalanx_flow::{FlowKey, MemberId};
 use phalanx_forwarder::BackendKey;
-use phalanx_status::{Absence, Grouping, Lister, RowTable, Scanner, Selection, Share, Tally};
+use phalanx_status::{Grouping, Lister, RowTable, Scanner, Selection, Share, Tally};
 
 use super::MemberHandle;
 use super::services::service_directory;
@@ -56,7 +56,7 @@ impl ConnectionList {
             let list = Arc::clone(&self);
             let selection = selection.clone();
             async move {
-                let share = if id == list.member.local {
+                if id == list.member.local {
                     list.scanner.share(selection, absent).await
                 } else if has_sources {
                     let (absent, wanted) = (absent.iter().map(|id| id.0).collect(), selection.source);
@@ -66,8 +66,7 @@ impl ConnectionList {
                 } else {
                     let request = peer_rpc::Connections(absent.iter().map(|id| id.0).collect(), selection);
                     list.member.ask_peer(id, request, Scanner::TIMEOUT).await?
-                };
-                share.ok_or(Absence::NoReply)
+                }
             }
         };
         Ok(self.lister.list(&selection, services, self.member.collect_reports(ask)).await)
@@ -83,14 +82,13 @@ impl ConnectionList {
             let list = Arc::clone(&self);
             let selection = selection.clone();
             async move {
-                let share = if id == list.member.local {
+                if id == list.member.local {
                     list.scanner.search(selection, absent, Some(grouping)).await
                 } else {
                     let request =
                         peer_rpc::TopClients(absent.iter().map(|id| id.0).collect(), selection, grouping);
                     list.member.ask_peer(id, request, Scanner::TIMEOUT).await?
-                };
-                share.ok_or(Absence::NoReply)
+                }
             }
         };
         let reports = self.member.collect_reports(ask).await;

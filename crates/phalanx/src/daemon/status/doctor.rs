@@ -89,10 +89,7 @@ impl Doctor {
                 let doctor = Arc::clone(&self);
                 let request = peer_rpc::Examine(max_age.as_millis() as u64);
                 runs.spawn(async move {
-                    (
-                        id,
-                        doctor.member.ask_peer(id, request, RUN_TIMEOUT).await.ok().and_then(|reply| reply.0),
-                    )
+                    (id, doctor.member.ask_peer(id, request, RUN_TIMEOUT).await.and_then(|reply| reply.0))
                 });
             }
         }
@@ -168,7 +165,7 @@ impl Doctor {
         let (sent_ms, sent) = (wall_ms(), Instant::now());
         match self.member.peers.ask(peer, peer_rpc::DescribeHost(), Limits::DEFAULT).await {
             Ok(Json(host)) => Quic::Replied { host, sent_ms, round_trip: sent.elapsed() },
-            Err(NoReply::Unsupported) => Quic::OlderVersion,
+            Err(NoReply::Unsupported) => Quic::Refused,
             Err(NoReply::Silent(_)) => Quic::Silent,
         }
     }

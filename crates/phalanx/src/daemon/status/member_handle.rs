@@ -5,12 +5,11 @@ use std::time::{Duration, Instant};
 
 use phalanx_admin::ClusterProblem;
 use phalanx_config::Config;
-use phalanx_control::peer_replies::NoReply;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Forwarder;
 use phalanx_replication::Ranking as _;
+use phalanx_status::Reports;
 use phalanx_status::problems::limited;
-use phalanx_status::{Absence, Reports};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
@@ -76,7 +75,7 @@ impl MemberHandle {
         ask: impl Fn(MemberId, Vec<MemberId>) -> F,
     ) -> Reports<T>
     where
-        F: Future<Output = Result<T, Absence>> + Send + 'static,
+        F: Future<Output = Option<T>> + Send + 'static,
     {
         let status = self.shared.status.load_full();
         let copies = if self.replication { 1 + self.backups } else { 1 };
@@ -87,7 +86,7 @@ impl MemberHandle {
         let mut reports = Reports::collect(self.local, &status.cluster, ask, hides_rows).await;
         for (site, members) in status.cluster.remote_sites() {
             // This member lacks that site's row table, in which any members may share a row.
-            let absent = members.iter().filter(|member| reports.absent.contains_key(&member.id)).count();
+            let absent = members.iter().filter(|member| reports.absent.contains(&member.id)).count();
             if absent >= copies.min(members.len()) {
                 reports.other_sites.with_hidden_rows.insert(site.to_owned());
             }
@@ -107,11 +106,7 @@ impl MemberHandle {
         id: MemberId,
         request: R,
         timeout: Duration,
-    ) -> Result<R::Reply, Absence> {
-        let reply = self.peers.ask(id, request, Limits { timeout, ..Limits::DEFAULT }).await;
-        reply.map_err(|error| match (error, self.shared.status.load().cluster.get(id)) {
-            (NoReply::Unsupported, Some(peer)) => Absence::Unsupported(peer.metadata.version.clone()),
-            _ => Absence::NoReply,
-        })
+    ) -> Option<R::Reply> {
+        self.peers.ask(id, request, Limits { timeout, ..Limits::DEFAULT }).await.ok()
     }
 }

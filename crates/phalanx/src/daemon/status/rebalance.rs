@@ -191,7 +191,7 @@ impl Rebalancer {
 fn absence(member: MemberId, why: &NoReply) -> String {
     match why {
         NoReply::Unsupported => {
-            format!("member {} runs a version without `phalanx rebalance`", named(member))
+            format!("member {} is shutting down", named(member))
         }
         NoReply::Silent(why) => format!("member {} did not reply ({why})", named(member)),
     }

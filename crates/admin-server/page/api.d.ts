@@ -28,7 +28,7 @@ export interface SiteStatus {
   members: number;
   /** The approximate number of connections whose holders are all at this site. They would break if the site failed now. */
   loss_breaks: number;
-  /** Whether the responding member is at the site, or has a direct connection to a member there. Null if it knows no member of the site, and before version 0.7. */
+  /** Whether the responding member is at the site, or has a direct connection to a member there. Null if it knows no member of the site. */
   reachable: boolean | null;
   /** The number of its members that are not suspected. Gossip through a third site can keep unreachable ones alive. */
   alive: number;
@@ -56,7 +56,7 @@ export interface SiteLink {
 export interface LostMember {
   /** The member's id. */
   id: number;
-  /** The member's name, or empty if it is unknown or runs a version before 0.4. */
+  /** The member's name, or empty if it is unknown. */
   name: string;
   /** The member's last known address. */
   address: string | null;
@@ -70,7 +70,7 @@ export interface LostMember {
 export interface MemberStatus {
   /** The member's id. */
   id: number;
-  /** The member's name, or empty if it is unknown or runs a version before 0.4. */
+  /** The member's name, or empty if it is unknown. */
   name: string;
   /** The member's data address. */
   address: string;
@@ -98,7 +98,7 @@ export interface MemberStatus {
   waits: string | null;
   /** The new weight, if the pending change is one of weight. */
   pending_weight?: number;
-  /** During a planned membership change at its site, whether the member has sent all its records for that change. Otherwise, since version 0.8, whether it is active and alive. Only its own `/healthz` says whether it takes traffic. */
+  /** During a planned membership change at its site, whether the member has sent all its records for that change. Otherwise, whether it is active and alive. Only its own `/healthz` says whether it takes traffic. */
   ready: boolean;
   /** The number of flows that the member holds, as it last reported. */
   flows: number;
@@ -148,7 +148,7 @@ export interface Services {
   services: ServiceStatus[];
   /** The VIPs of the services, sorted by address. */
   vips: VipStatus[];
-  /** The state of the service catalog. Absent before version 0.3. */
+  /** The state of the service catalog. */
   catalog?: CatalogStatus;
 }
 
@@ -158,7 +158,7 @@ export interface VipStatus {
   address: string;
   /** True if the address is the floating gateway of NAT backends. */
   gateway: boolean;
-  /** Present if the address is a source address of source NAT: its prefix. Since version 0.5. */
+  /** Present if the address is a source address of source NAT: its prefix. */
   source_prefix?: string;
   /** True if a hook advertises the VIP instead of ARP or NDP. `answered_by` is then the member that runs it. */
   by_hook: boolean;
@@ -168,7 +168,7 @@ export interface VipStatus {
   hooks_pending_on?: number[];
   /** The member that answers ARP or NDP requests for the VIP, or null if none does. */
   answered_by: number | null;
-  /** The members that advertise the VIP by a route. Members before version 0.3 are not listed. */
+  /** The members that advertise the VIP by a route. */
   routed_by: number[];
   /** True if the responding member advertises the VIP, by ARP, NDP or a route. */
   advertised: boolean;
@@ -196,13 +196,13 @@ export interface ServiceStatus {
   active_members?: string;
   /** The floating gateway of the NAT backends, if there is one. */
   gateway?: string;
-  /** The service's `source`: the addresses from which backends are reached with source NAT. Since version 0.5. */
+  /** The service's `source`: the addresses from which backends are reached with source NAT. */
   source_prefix?: string;
   /** The length of the client's prefix that selects the backend. Present only with client affinity. */
   affinity_prefix?: number;
-  /** The service's `affinity_timeout`, if it has one. Since version 0.5. */
+  /** The service's `affinity_timeout`, if it has one. */
   affinity_timeout_ms?: number;
-  /** True with `balance = "least_connections"`. Otherwise absent. Since version 0.5. */
+  /** True with `balance = "least_connections"`. Otherwise absent. */
   least_connections?: boolean;
   /** The prefixes from which packets are accepted. Absent if they are accepted from all. */
   allowed_sources?: string[];
@@ -216,7 +216,7 @@ export interface ServiceStatus {
   fail_open: boolean;
   /** True if no backend is usable, so that new connections get a RST or an ICMP error (`all_down = "refuse"`). */
   refuses: boolean;
-  /** True if no server may have the service's role (`may_be_empty`), so that failing checks are no problem. Otherwise absent. Since version 0.9. */
+  /** True if no server may have the service's role (`may_be_empty`), so that failing checks are no problem. Otherwise absent. */
   may_be_empty?: boolean;
   /** True if new flows go to the spare backends, because no regular one is usable. */
   uses_spares: boolean;
@@ -228,7 +228,7 @@ export interface ServiceStatus {
   traffic: Traffic | null;
   /** The connections and rates of the service in the whole cluster. */
   usage?: Usage;
-  /** True if no connection of this service is uncounted. That can hold without `coverage.complete`, if the members that could not be asked are at sites that do not have the service. Otherwise absent. Since version 0.8. */
+  /** True if no connection of this service is uncounted. That can hold without `coverage.complete`, if the members that could not be asked are at sites that do not have the service. Otherwise absent. */
   usage_complete?: boolean;
   /** The configured backends in configuration order, followed by removed backends that still have flows. */
   backends: BackendStatus[];
@@ -274,9 +274,9 @@ export interface BackendStatus {
   health: BackendHealth;
   /** True if the backend has a health check that has not decided yet. `health` is then `unchecked`. */
   awaits_check: boolean;
-  /** True if only other sites use the backend, and none of them can be asked about it. `health` is then `unchecked`. Otherwise absent. Since version 0.8. */
+  /** True if only other sites use the backend, and none of them can be asked about it. `health` is then `unchecked`. Otherwise absent. */
   health_unknown?: boolean;
-  /** True if the backend is unhealthy only because its server has another role, as a replica has in the primary's service. Otherwise absent. Since version 0.9. */
+  /** True if the backend is unhealthy only because its server has another role, as a replica has in the primary's service. Otherwise absent. */
   failure_expected?: boolean;
   /** The reason for the last failed check, while the backend is unhealthy. */
   reason: string | null;
@@ -284,19 +284,19 @@ export interface BackendStatus {
   down_since_ms?: number;
   /** The duration of this member's last health check of the backend, whether it passed or not. */
   check_ms?: number;
-  /** The number of this member's checks that the backend has passed. Absent if this member does not check it. Since version 0.7. */
+  /** The number of this member's checks that the backend has passed. Absent if this member does not check it. */
   checks_passed?: number;
   /** True if the backend is drained for a while because its handshakes fail (`eject_for`). */
   ejected: boolean;
-  /** The percentage of its weight that the backend has on this member. Present only during its slow start. Since version 0.5. */
+  /** The percentage of its weight that the backend has on this member. Present only during its slow start. */
   slow_start_percent?: number;
-  /** The clients that keep the backend for their new connections. Present only with `affinity_timeout`. Since version 0.5. */
+  /** The clients that keep the backend for their new connections. Present only with `affinity_timeout`. */
   pinned_clients?: number;
   /** The number of flows to the backend in this member's flow table. */
   flows: number;
   /** The connections and rates of the backend in the whole cluster. */
   usage?: Usage;
-  /** With source NAT, the backend's sources that the whole cluster uses for all services. Absent if they have not been counted. Since version 0.9. */
+  /** With source NAT, the backend's sources that the whole cluster uses for all services. Absent if they have not been counted. */
   sources?: Occupancy;
   /** The service's traffic that this member forwarded to the backend. */
   traffic: Traffic | null;
@@ -374,7 +374,7 @@ export interface Explain {
   spares?: string[];
   /** With NAT, the destination to which the flow's packets are translated. Replies get `destination` as their source. */
   translated_to?: string;
-  /** With source NAT, the address and port that the backend sees in place of `source`. Since version 0.5. */
+  /** With source NAT, the address and port that the backend sees in place of `source`. */
   translated_from?: string;
   /** The previous load balancer, which receives the TCP segments of connections without a record. Present only with `previous`. */
   previous?: string;
@@ -432,7 +432,7 @@ export interface Health {
   reasons: string[];
   /** True if one of the reasons is that backups have not acknowledged some flows yet. */
   awaits_acknowledgements: boolean;
-  /** Why the member has no BGP session for a VIP that other members advertise. Otherwise absent. Since version 0.5. */
+  /** Why the member has no BGP session for a VIP that other members advertise. Otherwise absent. */
   lacks_peering?: string;
   /** Further information that affects neither `ready` nor `safe_to_lose`. */
   notes: string[];
@@ -458,7 +458,7 @@ export interface ErrorBody {
 
 /** Connections and rates. Each connection is counted once, although several members have its record. */
 export interface Usage {
-  /** TCP connections that are established, and UDP flows that have not expired. Before version 0.4 it included the half-open connections. */
+  /** TCP connections that are established, and UDP flows that have not expired. */
   active: number;
   /** TCP connections whose handshake has not completed. */
   half_open: number;
@@ -466,7 +466,7 @@ export interface Usage {
   closing: number;
   /** Those of the closing connections that carried a packet in the last 2 s, such as a download that continues after the client's FIN. */
   finishing: number;
-  /** TCP connections that have been silent for longer than `idle_timeout`. No other figure includes them. Members before version 0.6 count none. */
+  /** TCP connections that have been silent for longer than `idle_timeout`. No other figure includes them. */
   dormant: number;
   /** The rates over the last few seconds. */
   rates: Rates;
@@ -482,7 +482,7 @@ export interface Occupancy {
   max: number;
 }
 
-/** Numbers of TCP handshakes by outcome. Members before version 0.4 count none. */
+/** Numbers of TCP handshakes by outcome. */
 export interface Handshakes {
   /** The client has acknowledged the backend's reply. */
   completed: number;
@@ -500,7 +500,7 @@ export interface Rates {
   packets_per_second: number;
   /** Bytes per second. */
   bytes_per_second: number;
-  /** Bytes per second from backends to clients. Present only for a service or the cluster, once replies have passed a member. Since version 0.7. */
+  /** Bytes per second from backends to clients. Present only for a service or the cluster, once replies have passed a member. */
   reply_bytes_per_second?: number;
 }
 
@@ -532,11 +532,11 @@ export interface Order {
   backend?: string;
   /** The name of the backend's service. Required if several services have a backend with this address. */
   service?: string;
-  /** A backend's name or address, instead of `backend`. It stands for the backends of all services on that host. Since version 0.4. */
+  /** A backend's name or address, instead of `backend`. It stands for the backends of all services on that host. */
   host?: string;
   /** A member's id, instead of a backend. */
   member?: number;
-  /** A site's name, instead of a backend, for `/v1/drain` and `/v1/undrain`. Its members withdraw their routes and own no connections. Since version 0.4. */
+  /** A site's name, instead of a backend, for `/v1/drain` and `/v1/undrain`. Its members withdraw their routes and own no connections. */
   site?: string;
   /** The weight, for `/v1/weight`. */
   weight?: number;
@@ -546,11 +546,11 @@ export interface Order {
   for_ms?: number;
   /** Proceed even if no backend or member would be left to take new connections. */
   force: boolean;
-  /** For `/v1/drain`: change nothing, and report what would happen to the current connections. Since version 0.4. */
+  /** For `/v1/drain`: change nothing, and report what would happen to the current connections. */
   dry_run?: boolean;
-  /** For `/v1/undrain`: keep a weight override, or restore the one that the drain has replaced. Since version 0.8. */
+  /** For `/v1/undrain`: keep a weight override, or restore the one that the drain has replaced. */
   keep_weight?: boolean;
-  /** For `/v1/drain` and `/v1/undrain` with `host`: leave the drains of other authors in force. Since version 0.8. */
+  /** For `/v1/drain` and `/v1/undrain` with `host`: leave the drains of other authors in force. */
   keep_others?: boolean;
   /** The name of the operator, which is shown with the override, after the name of the token if there is one. */
   author: string;
@@ -562,9 +562,9 @@ export interface LeaveOrder {
   wait: boolean;
   /** Leave even if no other member can take over the connections. */
   force: boolean;
-  /** Change nothing, and report what would happen to the current connections. Since version 0.4. */
+  /** Change nothing, and report what would happen to the current connections. */
   dry_run?: boolean;
-  /** Retire the cluster: the last member resets its connections, and none leaves a filter. Since version 0.9. */
+  /** Retire the cluster: the last member resets its connections, and none leaves a filter. */
   reset?: boolean;
 }
 
@@ -578,7 +578,7 @@ export interface ForgetOrder {
 export interface Done {
   /** A one-sentence summary of what was done. */
   done: string;
-  /** False if the requested state was in force already, and after a dry run. Absent before version 0.7. */
+  /** False if the requested state was in force already, and after a dry run. */
   changed?: boolean;
   /** Warnings of one sentence each, for example about members that cannot apply the action. */
   warnings: string[];
@@ -586,7 +586,7 @@ export interface Done {
   broken?: number;
   /** After a dry run: what the action would do. */
   forecast?: Forecast;
-  /** After `/v1/rebalance`: the spread of the connections. Since version 0.5. */
+  /** After `/v1/rebalance`: the spread of the connections. */
   rebalance?: Rebalance;
 }
 
@@ -614,7 +614,7 @@ export interface Overview {
   forwarder: string;
   /** Why `kind = "auto"` has chosen that forwarder. Absent with any other kind. */
   forwarder_reason?: string;
-  /** Where the responding member's BPF program runs on each interface. Absent with raw sockets, and before version 0.6. */
+  /** Where the responding member's BPF program runs on each interface. Absent with raw sockets. */
   hooks?: InterfaceHook[];
   /** The time since the responding member's daemon started. */
   uptime_ms: number;
@@ -622,7 +622,7 @@ export interface Overview {
   health: Health;
   /** The responding member's current warnings, one sentence each. */
   warnings: string[];
-  /** The problems of all members, as in `/v1/problems`. Absent before version 0.4. */
+  /** The problems of all members, as in `/v1/problems`. */
   problems?: ClusterProblems;
   /** The members, sorted by id. */
   members: MemberOverview[];
@@ -640,7 +640,7 @@ export interface Overview {
   services: number;
   /** The number of backends, summed over the services. */
   backends: number;
-  /** The state of the service catalog. Absent before version 0.3. */
+  /** The state of the service catalog. */
   catalog?: CatalogStatus;
   /** The backends that fail the responding member's health checks. */
   unhealthy: UnhealthyBackend[];
@@ -648,7 +648,7 @@ export interface Overview {
   overrides: OverrideStatus[];
   /** The drained sites, sorted by name. Absent if there are none. */
   drained_sites?: DrainedSite[];
-  /** The blocked prefixes, the latest first. Absent before version 0.4. */
+  /** The blocked prefixes, the latest first. */
   blocks: BlockStatus[];
   /** The services that are being taken over from another load balancer. Absent if there are none. */
   takeovers?: Takeover[];
@@ -656,7 +656,7 @@ export interface Overview {
   drops?: DropCount[];
   /** The replies of NAT backends that the responding member has translated since its daemon started. Present only with a NAT service. */
   nat_replies?: number;
-  /** The backends with source NAT that have sources in use, the fullest first. Absent if there are none. Since version 0.9. */
+  /** The backends with source NAT that have sources in use, the fullest first. Absent if there are none. */
   sources?: BackendSources[];
   /** The result of the latest reload, or null if there has been none since the daemon started. */
   last_reload: Reload | null;
@@ -688,7 +688,7 @@ export interface DropCount {
 export interface MemberOverview {
   /** The member's id. */
   id: number;
-  /** The member's name, or empty if it is unknown or runs a version before 0.4. */
+  /** The member's name, or empty if it is unknown. */
   name: string;
   /** The member's data address. */
   address: string;
@@ -740,7 +740,7 @@ export interface OverrideStatus {
   backend: string | null;
   /** The member's id, or null for a backend. */
   member: number | null;
-  /** True if the backend or member is gone. The override applies again if it returns. Since version 0.7. */
+  /** True if the backend or member is gone. The override applies again if it returns. */
   absent?: boolean;
   /** The override. */
   overridden: Override;
@@ -750,7 +750,7 @@ export interface OverrideStatus {
 export interface Reload {
   /** True if the file is now in force. Otherwise the reload was refused, and nothing changed. */
   applied: boolean;
-  /** True if a setting, a service or the cluster's keys have changed. Absent before version 0.7. */
+  /** True if a setting, a service or the cluster's keys have changed. */
   changed?: boolean;
   /** The path of the configuration file. */
   file: string;
@@ -776,7 +776,7 @@ export type ServiceSource = "file" | "api" | "kubernetes";
 export interface EditResult {
   /** True if nothing was changed, because the request was a dry run. */
   dry_run: boolean;
-  /** True if the request has changed a service, or in a dry run would. Absent before version 0.4. */
+  /** True if the request has changed a service, or in a dry run would. */
   changed: boolean;
   /** The ID of the revision that the change has created, if any. */
   revision?: string;
@@ -788,7 +788,7 @@ export interface EditResult {
   warnings: string[];
   /** The same warnings, each with its line as a field. */
   warning_details?: EditWarning[];
-  /** The capacity of each changed service with source NAT, and other notes, in one sentence each. Since version 0.5. */
+  /** The capacity of each changed service with source NAT, and other notes, in one sentence each. */
   notes?: string[];
   /** The cluster's problems that are critical, or are about a changed service. The change may not have affected them yet. */
   problems?: ClusterProblem[];
@@ -885,7 +885,7 @@ export interface FieldError {
   line: number;
   /** What is wrong and what to do. */
   message: string;
-  /** True for a last entry that is no error itself, but counts those that were omitted. Absent before version 0.4. */
+  /** True for a last entry that is no error itself, but counts those that were omitted. */
   counts_omitted?: boolean;
 }
 
@@ -916,7 +916,7 @@ export type TakeoverState = "waiting" | "active" | "quiet" | "safe" | "unknown";
 export interface ClusterProblems {
   /** The current problems of all members, the critical ones first. Each member reports up to 100 with one code. */
   problems: ClusterProblem[];
-  /** The members whose problems are unknown, because they did not reply or run a version before 0.4. */
+  /** The members whose problems are unknown, because they did not reply. */
   missing: number[];
 }
 
@@ -967,7 +967,7 @@ export interface Subject {
 export interface Events {
   /** The latest matching events of all members, oldest first. */
   events: Event[];
-  /** The members whose events are not included, because they did not reply or run a version before 0.4. */
+  /** The members whose events are not included, because they did not reply. */
   missing: number[];
 }
 
@@ -991,7 +991,7 @@ export interface Event {
   text: string;
   /** The figures of a failover, a leave, a partition or a backend's failure that has ended. */
   summary?: EventSummary;
-  /** The site whose problem `site_unreachable`, or its end, explains this event. Displays for people leave the event out if they list that problem's. Since version 0.8. */
+  /** The site whose problem `site_unreachable`, or its end, explains this event. Displays for people leave the event out if they list that problem's. */
   unreachable_site?: string;
 }
 
@@ -1036,11 +1036,11 @@ export interface ConnectionStatus {
   service: ConnectionService;
   /** The backend that receives the client's packets. */
   backend: ConnectionBackend;
-  /** With source NAT, the address and port that the backend sees in place of the client's. Since version 0.5. */
+  /** With source NAT, the address and port that the backend sees in place of the client's. */
   source?: ConnectionClient;
   /** The connection's state. */
   state: ConnectionState;
-  /** True if the state is `reset` because both ends have closed, which members see only with source NAT. Since version 0.8. */
+  /** True if the state is `reset` because both ends have closed, which members see only with source NAT. */
   closed?: boolean;
   /** The time since the reporting member last saw a packet of the connection, or was notified of one. */
   idle_ms: number;
@@ -1133,9 +1133,9 @@ export interface BgpPeering {
   bfd_reason: string | null;
   /** The interface on which the router sends the VIPs' packets, if the forwarder does not receive on it. Otherwise absent. */
   unserved_interface?: string;
-  /** Why the member sends no packets through this router while it has another, or absent. Since version 0.5. */
+  /** Why the member sends no packets through this router while it has another, or absent. */
   avoided?: string;
-  /** True while the member waits, because another daemon on its host has the session. Since version 0.5. */
+  /** True while the member waits, because another daemon on its host has the session. */
   yields: boolean;
 }
 
@@ -1191,7 +1191,7 @@ export interface RebalanceOrder {
   dry_run: boolean;
   /** Stop the rebalance that is under way. */
   stop: boolean;
-  /** With `affinity_timeout`: forget the clients' backends, and end no connection. Since version 0.6. */
+  /** With `affinity_timeout`: forget the clients' backends, and end no connection. */
   release_pins?: boolean;
   /** The operator's name, for the event. */
   author: string;

@@ -67,7 +67,7 @@ export function serviceProblems(snapshot, service) {
 /** @param {Snapshot} snapshot */
 function unasked(snapshot) {
   if (snapshot.unasked.length === 0) return [];
-  return [element("p", { class: "notice" }, `The problems of ${memberList(snapshot, snapshot.unasked)} are unknown: no reply, or a version before 0.4.`)];
+  return [element("p", { class: "notice" }, `The problems of ${memberList(snapshot, snapshot.unasked)} are unknown: no reply.`)];
 }
 
 /**

@@ -231,7 +231,7 @@ pub(crate) async fn leave<S: AdminSource>(
     caller.logged("leave", &caller.author(""), outcome).await.map(Json)
 }
 
-/// Makes all members stop listing one that has failed and will not return. Since version 0.5.
+/// Makes all members stop listing one that has failed and will not return.
 ///
 /// `phalanx forget` sends this request.
 #[utoipa::path(
@@ -256,7 +256,7 @@ pub(crate) async fn forget<S: AdminSource>(
     caller.logged("forget", &caller.author(""), outcome).await.map(Json)
 }
 
-/// Ends just enough of a service's TCP connections for its backends to be even, or moves its UDP flows. Since version 0.5.
+/// Ends just enough of a service's TCP connections for its backends to be even, or moves its UDP flows.
 ///
 /// The response comes when the members have begun. A dry run then shows the progress. `phalanx rebalance` sends this request.
 #[utoipa::path(

@@ -78,7 +78,7 @@ pub(crate) async fn apply<S: CatalogSource>(
     path = "/v1/services/-/export",
     params(
         ("source" = Option<String>, Query, nullable = false, description = "`api` (default), `file`, `kubernetes` or `all`"),
-        ("site" = Option<String>, Query, nullable = false, description = "List only the services that have this site and no other. Since version 0.8"),
+        ("site" = Option<String>, Query, nullable = false, description = "List only the services that have this site and no other"),
         ConditionalHeaders,
     ),
     responses(

@@ -37,7 +37,7 @@ async fn check(State(names): State<Arc<[String]>>, request: Request, next: Next)
     }
     let error = "the Host header must be an IP address, localhost or this machine's host name: use a URL such as \
         http://127.0.0.1:7980, or add the name to admin.allowed_hosts";
-    // Version 0.1 never sent this error, so no client expects it as `application/json`.
+    // No client expects this error as `application/json`.
     with_problem_type(ApiError::new(StatusCode::MISDIRECTED_REQUEST, error).into_response())
 }
 

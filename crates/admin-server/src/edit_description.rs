@@ -12,9 +12,9 @@ pub(crate) struct EditParameters {
     dry_run: Option<bool>,
     /// Proceed even if connections break, a service loses its last backend, or `prune` has a body without services. It implies `take_addresses`.
     force: Option<bool>,
-    /// Proceed even if a new VIP, source address or gateway is in use by another host. Since version 0.6.
+    /// Proceed even if a new VIP, source address or gateway is in use by another host.
     take_addresses: Option<bool>,
-    /// Refuse the change unless each service that it adds, changes or removes has only this site, before and after. `prune` then leaves the other services alone, and `force` does not lift it. Since version 0.8.
+    /// Refuse the change unless each service that it adds, changes or removes has only this site, before and after. `prune` then leaves the other services alone, and `force` does not lift it.
     site: Option<String>,
     /// The name that is logged with the change, after the name of the token if there is one.
     author: Option<String>,

@@ -101,7 +101,7 @@ pub(crate) fn is_always_problem(path: &str, status: u16) -> bool {
     path.starts_with("/v1/services") || matches!(status, 401 | 408 | 413)
 }
 
-/// Labels errors as `application/problem+json`. Those that earlier releases sent as `application/json` keep that type,
+/// Labels errors as `application/problem+json`. Those that were released as `application/json` keep that type,
 /// unless the client lists the other.
 pub(crate) async fn negotiate_problem_type(request: Request, next: Next) -> Response {
     let is_asked_for = accepts(request.headers(), PROBLEM);

@@ -56,7 +56,7 @@ pub(crate) async fn status<S: AdminSource>(State(source): State<Arc<S>>, query: 
     Json(source.overview(freshness(&query)).await)
 }
 
-/// Reads the `wait` parameter. Others are ignored, as earlier versions did.
+/// Reads the `wait` parameter. Others are ignored.
 fn freshness(RawQuery(query): &RawQuery) -> Freshness {
     let waits = query.iter().flat_map(|query| query.split('&')).any(|parameter| parameter == "wait=true");
     if waits { Freshness::Current } else { Freshness::Recent }
@@ -149,7 +149,7 @@ pub(crate) async fn metrics_text<S: AdminSource>(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let format = Format::wanted(accepted(&headers));
-    // Prometheus's client libraries have the same parameter. Others are ignored, as earlier versions did.
+    // Prometheus's client libraries have the same parameter. Others are ignored.
     let parameters = query.map(|Query(parameters)| parameters).unwrap_or_default();
     let names: Vec<&str> =
         parameters.iter().filter(|(key, _)| key == "name[]").map(|(_, name)| name.as_str()).collect();

@@ -21,7 +21,7 @@ pub(crate) const PATH: &str = "/healthz/services/{name}";
 ///
 /// That is so while the member is ready, its site is undrained and has the service, and a backend of that site is healthy
 /// and undrained. Backends without `site` count, and spares do not. It is not so while the handshakes of the
-/// site's clients fail. Since version 0.8.
+/// site's clients fail.
 #[utoipa::path(
     get,
     tag = "member",

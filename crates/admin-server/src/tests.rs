@@ -123,7 +123,7 @@ async fn other_routes_and_methods_are_answered_in_json() {
     let (status, body) = ask("GET", "/v2/members", true).await;
     assert_eq!(status, StatusCode::NOT_FOUND);
     let ErrorBody { error, parameter, .. } = serde_json::from_str(&body).unwrap();
-    // The commands recognise an unknown route by the absent parameter, and those of version 0.3 by this path.
+    // The commands recognise an unknown route by the absent parameter.
     assert!(parameter.is_none() && error.contains("/v1/members"));
     let (status, body) = ask("POST", "/v1/members", true).await;
     assert_eq!(status, StatusCode::METHOD_NOT_ALLOWED);
@@ -191,7 +191,7 @@ async fn refused_or_malformed_action_explains_why() {
     assert_eq!((status, error_in(&reply).contains("POST")), (StatusCode::METHOD_NOT_ALLOWED, true));
 }
 
-/// Clients of version 0.1 do not expect the media type of RFC 9457.
+/// Existing clients do not expect the media type of RFC 9457.
 #[tokio::test]
 async fn problem_media_type_is_negotiated() {
     let asked = async |accept: &str| {

@@ -40,10 +40,10 @@ pub struct BgpPeering {
     /// The interface on which the router sends the VIPs' packets, if the forwarder does not receive on it. Otherwise absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unserved_interface: Option<String>,
-    /// Why the member sends no packets through this router while it has another, or absent. Since version 0.5.
+    /// Why the member sends no packets through this router while it has another, or absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub avoided: Option<String>,
-    /// True while the member waits, because another daemon on its host has the session. Since version 0.5.
+    /// True while the member waits, because another daemon on its host has the session.
     #[serde(default)]
     pub yields: bool,
 }

@@ -21,7 +21,7 @@ pub enum ServiceSource {
 pub struct EditResult {
     /// True if nothing was changed, because the request was a dry run.
     pub dry_run: bool,
-    /// True if the request has changed a service, or in a dry run would. Absent before version 0.4.
+    /// True if the request has changed a service, or in a dry run would.
     #[serde(default)]
     pub changed: bool,
     /// The ID of the revision that the change has created, if any.
@@ -36,7 +36,7 @@ pub struct EditResult {
     /// The same warnings, each with its line as a field.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warning_details: Vec<EditWarning>,
-    /// The capacity of each changed service with source NAT, and other notes, in one sentence each. Since version 0.5.
+    /// The capacity of each changed service with source NAT, and other notes, in one sentence each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
     /// The cluster's problems that are critical, or are about a changed service. The change may not have affected them yet.
@@ -154,7 +154,7 @@ pub struct FieldError {
     pub line: usize,
     /// What is wrong and what to do.
     pub message: String,
-    /// True for a last entry that is no error itself, but counts those that were omitted. Absent before version 0.4.
+    /// True for a last entry that is no error itself, but counts those that were omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub counts_omitted: Option<bool>,
 }

@@ -51,12 +51,12 @@ pub struct ConnectionStatus {
     pub service: ConnectionService,
     /// The backend that receives the client's packets.
     pub backend: ConnectionBackend,
-    /// With source NAT, the address and port that the backend sees in place of the client's. Since version 0.5.
+    /// With source NAT, the address and port that the backend sees in place of the client's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<ConnectionClient>,
     /// The connection's state.
     pub state: ConnectionState,
-    /// True if the state is `reset` because both ends have closed, which members see only with source NAT. Since version 0.8.
+    /// True if the state is `reset` because both ends have closed, which members see only with source NAT.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub closed: bool,
     /// The time since the reporting member last saw a packet of the connection, or was notified of one.

@@ -14,7 +14,7 @@ pub struct DoctorReport {
     pub age_ms: u64,
     /// The members that ran the tests.
     pub members: Vec<u32>,
-    /// The members that ran none, because they did not reply or run a version before 0.4. Each counts as one untested
+    /// The members that ran none, because they did not reply. Each counts as one untested
     /// item in every check.
     pub missing: Vec<u32>,
     /// The checks. Later versions may add some.

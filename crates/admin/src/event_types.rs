@@ -27,7 +27,7 @@ pub struct EventQuery {
 pub struct Events {
     /// The latest matching events of all members, oldest first.
     pub events: Vec<Event>,
-    /// The members whose events are not included, because they did not reply or run a version before 0.4.
+    /// The members whose events are not included, because they did not reply.
     pub missing: Vec<u32>,
 }
 
@@ -57,7 +57,7 @@ pub struct Event {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub summary: Option<EventSummary>,
     /// The site whose problem `site_unreachable`, or its end, explains this event. Displays for people leave the event out
-    /// if they list that problem's. Since version 0.8.
+    /// if they list that problem's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreachable_site: Option<String>,
 }

@@ -27,15 +27,14 @@ pub struct Order {
     /// The name of the backend's service. Required if several services have a backend with this address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
-    /// A backend's name or address, instead of `backend`. It stands for the backends of all services on that host. Since
-    /// version 0.4.
+    /// A backend's name or address, instead of `backend`. It stands for the backends of all services on that host.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
     /// A member's id, instead of a backend.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub member: Option<u32>,
     /// A site's name, instead of a backend, for `/v1/drain` and `/v1/undrain`. Its members withdraw their routes and own no
-    /// connections. Since version 0.4.
+    /// connections.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub site: Option<String>,
     /// The weight, for `/v1/weight`.
@@ -49,13 +48,13 @@ pub struct Order {
     pub for_ms: Option<u64>,
     /// Proceed even if no backend or member would be left to take new connections.
     pub force: bool,
-    /// For `/v1/drain`: change nothing, and report what would happen to the current connections. Since version 0.4.
+    /// For `/v1/drain`: change nothing, and report what would happen to the current connections.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
-    /// For `/v1/undrain`: keep a weight override, or restore the one that the drain has replaced. Since version 0.8.
+    /// For `/v1/undrain`: keep a weight override, or restore the one that the drain has replaced.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keep_weight: bool,
-    /// For `/v1/drain` and `/v1/undrain` with `host`: leave the drains of other authors in force. Since version 0.8.
+    /// For `/v1/drain` and `/v1/undrain` with `host`: leave the drains of other authors in force.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keep_others: bool,
     /// The name of the operator, which is shown with the override, after the name of the token if there is one.
@@ -70,10 +69,10 @@ pub struct LeaveOrder {
     pub wait: bool,
     /// Leave even if no other member can take over the connections.
     pub force: bool,
-    /// Change nothing, and report what would happen to the current connections. Since version 0.4.
+    /// Change nothing, and report what would happen to the current connections.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
-    /// Retire the cluster: the last member resets its connections, and none leaves a filter. Since version 0.9.
+    /// Retire the cluster: the last member resets its connections, and none leaves a filter.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub reset: bool,
 }
@@ -91,7 +90,7 @@ pub struct ForgetOrder {
 pub struct Done {
     /// A one-sentence summary of what was done.
     pub done: String,
-    /// False if the requested state was in force already, and after a dry run. Absent before version 0.7.
+    /// False if the requested state was in force already, and after a dry run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub changed: Option<bool>,
     /// Warnings of one sentence each, for example about members that cannot apply the action.
@@ -102,7 +101,7 @@ pub struct Done {
     /// After a dry run: what the action would do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forecast: Option<Forecast>,
-    /// After `/v1/rebalance`: the spread of the connections. Since version 0.5.
+    /// After `/v1/rebalance`: the spread of the connections.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebalance: Option<crate::Rebalance>,
 }

@@ -27,7 +27,7 @@ pub struct Overview {
     /// Why `kind = "auto"` has chosen that forwarder. Absent with any other kind.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forwarder_reason: Option<String>,
-    /// Where the responding member's BPF program runs on each interface. Absent with raw sockets, and before version 0.6.
+    /// Where the responding member's BPF program runs on each interface. Absent with raw sockets.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hooks: Vec<InterfaceHook>,
     /// The time since the responding member's daemon started.
@@ -36,7 +36,7 @@ pub struct Overview {
     pub health: Health,
     /// The responding member's current warnings, one sentence each.
     pub warnings: Vec<String>,
-    /// The problems of all members, as in `/v1/problems`. Absent before version 0.4.
+    /// The problems of all members, as in `/v1/problems`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problems: Option<ClusterProblems>,
     /// The members, sorted by id.
@@ -58,7 +58,7 @@ pub struct Overview {
     pub services: u32,
     /// The number of backends, summed over the services.
     pub backends: u32,
-    /// The state of the service catalog. Absent before version 0.3.
+    /// The state of the service catalog.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub catalog: Option<CatalogStatus>,
     /// The backends that fail the responding member's health checks.
@@ -68,7 +68,7 @@ pub struct Overview {
     /// The drained sites, sorted by name. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub drained_sites: Vec<DrainedSite>,
-    /// The blocked prefixes, the latest first. Absent before version 0.4.
+    /// The blocked prefixes, the latest first.
     #[serde(default)]
     pub blocks: Vec<BlockStatus>,
     /// The services that are being taken over from another load balancer. Absent if there are none.
@@ -81,7 +81,7 @@ pub struct Overview {
     /// with a NAT service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nat_replies: Option<u64>,
-    /// The backends with source NAT that have sources in use, the fullest first. Absent if there are none. Since version 0.9.
+    /// The backends with source NAT that have sources in use, the fullest first. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sources: Vec<BackendSources>,
     /// The result of the latest reload, or null if there has been none since the daemon started.
@@ -117,7 +117,7 @@ pub struct DropCount {
 pub struct MemberOverview {
     /// The member's id.
     pub id: u32,
-    /// The member's name, or empty if it is unknown or runs a version before 0.4.
+    /// The member's name, or empty if it is unknown.
     #[serde(default)]
     pub name: String,
     /// The member's data address.
@@ -181,7 +181,7 @@ pub struct OverrideStatus {
     pub backend: Option<BackendKey>,
     /// The member's id, or null for a backend.
     pub member: Option<u32>,
-    /// True if the backend or member is gone. The override applies again if it returns. Since version 0.7.
+    /// True if the backend or member is gone. The override applies again if it returns.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub absent: bool,
     /// The override.
@@ -193,7 +193,7 @@ pub struct OverrideStatus {
 pub struct Reload {
     /// True if the file is now in force. Otherwise the reload was refused, and nothing changed.
     pub applied: bool,
-    /// True if a setting, a service or the cluster's keys have changed. Absent before version 0.7.
+    /// True if a setting, a service or the cluster's keys have changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub changed: Option<bool>,
     /// The path of the configuration file.

@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 use crate::catalog_types::FieldError;
 use crate::types::ErrorBody;
 
-/// An error as RFC 9457 problem details, plus the fields of version 0.1.
+/// An error as RFC 9457 problem details, plus the fields of [`ErrorBody`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Problem {
     /// Always `about:blank`: the status code fully describes the type of problem.
@@ -21,7 +21,7 @@ pub struct Problem {
     /// With status 422, everything that is wrong with the definition.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub errors: Vec<FieldError>,
-    /// The error in the format of version 0.1.
+    /// The error for clients that do not read problem details.
     #[serde(flatten)]
     pub body: ErrorBody,
 }

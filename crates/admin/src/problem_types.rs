@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 pub struct ClusterProblems {
     /// The current problems of all members, the critical ones first. Each member reports up to 100 with one code.
     pub problems: Vec<ClusterProblem>,
-    /// The members whose problems are unknown, because they did not reply or run a version before 0.4.
+    /// The members whose problems are unknown, because they did not reply.
     pub missing: Vec<u32>,
 }
 

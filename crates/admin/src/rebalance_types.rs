@@ -18,7 +18,7 @@ pub struct RebalanceOrder {
     pub dry_run: bool,
     /// Stop the rebalance that is under way.
     pub stop: bool,
-    /// With `affinity_timeout`: forget the clients' backends, and end no connection. Since version 0.6.
+    /// With `affinity_timeout`: forget the clients' backends, and end no connection.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub release_pins: Option<bool>,
     /// The operator's name, for the event.

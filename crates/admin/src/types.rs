@@ -59,7 +59,7 @@ pub struct SiteStatus {
     /// now.
     pub loss_breaks: u64,
     /// Whether the responding member is at the site, or has a direct connection to a member there. Null if it knows no
-    /// member of the site, and before version 0.7.
+    /// member of the site.
     #[serde(default)]
     pub reachable: Option<bool>,
     /// The number of its members that are not suspected. Gossip through a third site can keep unreachable ones alive.
@@ -95,7 +95,7 @@ pub struct SiteLink {
 pub struct LostMember {
     /// The member's id.
     pub id: u32,
-    /// The member's name, or empty if it is unknown or runs a version before 0.4.
+    /// The member's name, or empty if it is unknown.
     #[serde(default)]
     pub name: String,
     /// The member's last known address.
@@ -113,7 +113,7 @@ pub struct LostMember {
 pub struct MemberStatus {
     /// The member's id.
     pub id: u32,
-    /// The member's name, or empty if it is unknown or runs a version before 0.4.
+    /// The member's name, or empty if it is unknown.
     #[serde(default)]
     pub name: String,
     /// The member's data address.
@@ -146,7 +146,7 @@ pub struct MemberStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pending_weight: Option<u32>,
     /// During a planned membership change at its site, whether the member has sent all its records for that change.
-    /// Otherwise, since version 0.8, whether it is active and alive. Only its own `/healthz` says whether it takes traffic.
+    /// Otherwise, whether it is active and alive. Only its own `/healthz` says whether it takes traffic.
     pub ready: bool,
     /// The number of flows that the member holds, as it last reported.
     pub flows: u64,
@@ -205,7 +205,7 @@ pub struct Services {
     /// The VIPs of the services, sorted by address.
     #[serde(default)]
     pub vips: Vec<VipStatus>,
-    /// The state of the service catalog. Absent before version 0.3.
+    /// The state of the service catalog.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub catalog: Option<CatalogStatus>,
 }
@@ -219,7 +219,7 @@ pub struct VipStatus {
     /// True if the address is the floating gateway of NAT backends.
     #[serde(default)]
     pub gateway: bool,
-    /// Present if the address is a source address of source NAT: its prefix. Since version 0.5.
+    /// Present if the address is a source address of source NAT: its prefix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub source_prefix: Option<IpNet>,
@@ -234,7 +234,7 @@ pub struct VipStatus {
     pub hooks_pending_on: Vec<u32>,
     /// The member that answers ARP or NDP requests for the VIP, or null if none does.
     pub answered_by: Option<u32>,
-    /// The members that advertise the VIP by a route. Members before version 0.3 are not listed.
+    /// The members that advertise the VIP by a route.
     pub routed_by: Vec<u32>,
     /// True if the responding member advertises the VIP, by ARP, NDP or a route.
     pub advertised: bool,
@@ -269,17 +269,17 @@ pub struct ServiceStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub gateway: Option<IpAddr>,
-    /// The service's `source`: the addresses from which backends are reached with source NAT. Since version 0.5.
+    /// The service's `source`: the addresses from which backends are reached with source NAT.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub source_prefix: Option<IpNet>,
     /// The length of the client's prefix that selects the backend. Present only with client affinity.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub affinity_prefix: Option<u8>,
-    /// The service's `affinity_timeout`, if it has one. Since version 0.5.
+    /// The service's `affinity_timeout`, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub affinity_timeout_ms: Option<u64>,
-    /// True with `balance = "least_connections"`. Otherwise absent. Since version 0.5.
+    /// True with `balance = "least_connections"`. Otherwise absent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub least_connections: bool,
     /// The prefixes from which packets are accepted. Absent if they are accepted from all.
@@ -302,7 +302,7 @@ pub struct ServiceStatus {
     #[serde(default)]
     pub refuses: bool,
     /// True if no server may have the service's role (`may_be_empty`), so that failing checks are no problem. Otherwise
-    /// absent. Since version 0.9.
+    /// absent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_be_empty: bool,
     /// True if new flows go to the spare backends, because no regular one is usable.
@@ -321,7 +321,7 @@ pub struct ServiceStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub usage: Option<Usage>,
     /// True if no connection of this service is uncounted. That can hold without `coverage.complete`, if the members that
-    /// could not be asked are at sites that do not have the service. Otherwise absent. Since version 0.8.
+    /// could not be asked are at sites that do not have the service. Otherwise absent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub usage_complete: bool,
     /// The configured backends in configuration order, followed by removed backends that still have flows.
@@ -382,11 +382,11 @@ pub struct BackendStatus {
     #[serde(default)]
     pub awaits_check: bool,
     /// True if only other sites use the backend, and none of them can be asked about it. `health` is then `unchecked`.
-    /// Otherwise absent. Since version 0.8.
+    /// Otherwise absent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub health_unknown: bool,
     /// True if the backend is unhealthy only because its server has another role, as a replica has in the primary's service.
-    /// Otherwise absent. Since version 0.9.
+    /// Otherwise absent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failure_expected: bool,
     /// The reason for the last failed check, while the backend is unhealthy.
@@ -398,16 +398,16 @@ pub struct BackendStatus {
     /// The duration of this member's last health check of the backend, whether it passed or not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check_ms: Option<f64>,
-    /// The number of this member's checks that the backend has passed. Absent if this member does not check it. Since version 0.7.
+    /// The number of this member's checks that the backend has passed. Absent if this member does not check it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checks_passed: Option<u64>,
     /// True if the backend is drained for a while because its handshakes fail (`eject_for`).
     #[serde(default)]
     pub ejected: bool,
-    /// The percentage of its weight that the backend has on this member. Present only during its slow start. Since version 0.5.
+    /// The percentage of its weight that the backend has on this member. Present only during its slow start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slow_start_percent: Option<u32>,
-    /// The clients that keep the backend for their new connections. Present only with `affinity_timeout`. Since version 0.5.
+    /// The clients that keep the backend for their new connections. Present only with `affinity_timeout`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pinned_clients: Option<u64>,
     /// The number of flows to the backend in this member's flow table.
@@ -416,7 +416,7 @@ pub struct BackendStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub usage: Option<Usage>,
     /// With source NAT, the backend's sources that the whole cluster uses for all services. Absent if they have not been
-    /// counted. Since version 0.9.
+    /// counted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sources: Option<Occupancy>,
     /// The service's traffic that this member forwarded to the backend.
@@ -533,7 +533,7 @@ pub struct Explain {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub translated_to: Option<SocketAddr>,
-    /// With source NAT, the address and port that the backend sees in place of `source`. Since version 0.5.
+    /// With source NAT, the address and port that the backend sees in place of `source`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub translated_from: Option<SocketAddr>,
@@ -605,7 +605,7 @@ pub struct Health {
     /// True if one of the reasons is that backups have not acknowledged some flows yet.
     #[serde(default)]
     pub awaits_acknowledgements: bool,
-    /// Why the member has no BGP session for a VIP that other members advertise. Otherwise absent. Since version 0.5.
+    /// Why the member has no BGP session for a VIP that other members advertise. Otherwise absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lacks_peering: Option<String>,
     /// Further information that affects neither `ready` nor `safe_to_lose`.
@@ -638,8 +638,7 @@ pub struct ErrorBody {
 /// Connections and rates. Each connection is counted once, although several members have its record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Usage {
-    /// TCP connections that are established, and UDP flows that have not expired. Before version 0.4 it included the
-    /// half-open connections.
+    /// TCP connections that are established, and UDP flows that have not expired.
     pub active: u64,
     /// TCP connections whose handshake has not completed.
     #[serde(default)]
@@ -649,8 +648,7 @@ pub struct Usage {
     /// Those of the closing connections that carried a packet in the last 2 s, such as a download that continues after
     /// the client's FIN.
     pub finishing: u64,
-    /// TCP connections that have been silent for longer than `idle_timeout`. No other figure includes them. Members before
-    /// version 0.6 count none.
+    /// TCP connections that have been silent for longer than `idle_timeout`. No other figure includes them.
     #[serde(default)]
     pub dormant: u64,
     /// The rates over the last few seconds.
@@ -682,7 +680,7 @@ impl std::fmt::Display for Occupancy {
     }
 }
 
-/// Numbers of TCP handshakes by outcome. Members before version 0.4 count none.
+/// Numbers of TCP handshakes by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Handshakes {
     /// The client has acknowledged the backend's reply.
@@ -703,7 +701,7 @@ pub struct Rates {
     pub packets_per_second: f64,
     /// Bytes per second.
     pub bytes_per_second: f64,
-    /// Bytes per second from backends to clients. Present only for a service or the cluster, once replies have passed a member. Since version 0.7.
+    /// Bytes per second from backends to clients. Present only for a service or the cluster, once replies have passed a member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reply_bytes_per_second: Option<f64>,
 }

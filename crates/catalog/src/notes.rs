@@ -109,7 +109,7 @@ impl Catalog {
         changed
     }
 
-    /// Iterates over the services that a member of version 0.3 has changed after a revision. It records no history.
+    /// Iterates over the services that version 0.3 has changed in a stored catalog. It recorded no history.
     pub fn unrecorded_since(&self, revision: Version) -> impl Iterator<Item = &str> {
         let revisions: Vec<Version> = self.revisions().map(|one| one.version()).collect();
         let services = self.services.iter().filter(move |(identity, service)| {

@@ -24,7 +24,7 @@ pub struct Definition {
 /// The records of a service and its backends.
 ///
 /// An edit writes all of them, and supersedes every older one. Removing a service writes only its own tombstone, and hides
-/// the backends. A member of version 0.3 writes only the records that it changes.
+/// the backends. A stored catalog may have single records, as version 0.3 wrote them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Service {
     /// The service's own record has the key `None`.

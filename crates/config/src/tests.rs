@@ -82,7 +82,7 @@ fn example_covers_every_field() {
 #[test]
 fn example_shows_the_real_defaults() {
     let (example, small) = (good(EXAMPLE), good(SMALL));
-    // The default of `handoff_fragment` depends on the members' versions, so the example cannot show it.
+    // The example spells out `handoff_fragment`, whose default is an absent value.
     let ours = ClusterConfig { name: small.cluster.name.clone(), handoff_fragment: None, ..example.cluster };
     assert_eq!(ours, small.cluster);
     let ours = ForwarderConfig { bpf_object: None, pin_dir: PinDir::Usual, ..example.forwarder };

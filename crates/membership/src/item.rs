@@ -61,14 +61,14 @@ pub struct Metadata {
     pub unprotected: u64,
     /// The VIPs for which it replies to ARP and NDP requests. `None` means no VIP. `Some` means all VIPs except the
     /// listed ones, which are at most [`MAX_EXCEPTIONS`] identifiers chosen by the driver.
-    // Encoded after the item, where version 0.1 ignores it.
+    // Encoded after the item.
     #[serde(skip)]
     pub answers: Option<Vec<u32>>,
-    /// Identifies its complete list of VIPs, which peers fetch over QUIC. `None` for versions before 0.3.
-    // Encoded after `answers`, where version 0.2 ignores it.
+    /// Identifies its complete list of VIPs, which peers fetch over QUIC. `None` until its item is known.
+    // Encoded after `answers`.
     #[serde(skip)]
     pub offer: Option<OfferSummary>,
-    /// The state of its service catalog. `None` for versions before 0.3.
+    /// The state of its service catalog. `None` until its item is known.
     // Encoded after `offer`.
     #[serde(skip)]
     pub catalog: Option<CatalogSummary>,
@@ -80,12 +80,11 @@ pub struct Metadata {
     // Encoded after `nat_replies`.
     #[serde(skip)]
     pub has_young_flows: bool,
-    /// Its name, at most [`MAX_NAME_BYTES`] bytes. Empty for versions before 0.4, and if the item has no room for it.
+    /// Its name, at most [`MAX_NAME_BYTES`] bytes. Empty if the item has no room for it.
     // Encoded after `has_young_flows`.
     #[serde(skip)]
     pub name: String,
-    /// Its latest pause, which [`crate::Membership::report_pause`] sets. `None` if it has had none, for versions before
-    /// 0.6, and if the item has no room for it.
+    /// Its latest pause, which [`crate::Membership::report_pause`] sets. `None` if it has had none, and if the item has no room for it.
     // Encoded after `name`.
     #[serde(skip)]
     pub pause: Option<Pause>,
@@ -205,8 +204,8 @@ pub(crate) struct Item {
 }
 
 impl Item {
-    /// Encodes the item, followed by the fields added after version 0.1. Legacy members ignore the trailing bytes, but
-    /// relay them unchanged.
+    /// Encodes the item, followed by its optional fields. A member ignores the trailing bytes that it does not know, but
+    /// relays them unchanged.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = encode(self);
         let Metadata { answers, offer, catalog, nat_replies, has_young_flows, name, pause, .. } =
@@ -493,18 +492,6 @@ mod tests {
     }
 
     #[test]
-    fn items_are_compatible_with_version_0_2() {
-        for answers in [None, Some(vec![]), Some(vec![7, 8])] {
-            let published = with_summaries(item(answers.clone()));
-            let bytes = published.encode();
-            assert_eq!(Item::decode(&bytes).unwrap(), published);
-            // Decode the way version 0.2 does.
-            let (_, more) = postcard::take_from_bytes::<Item>(&bytes).unwrap();
-            assert_eq!(postcard::take_from_bytes::<Option<Vec<u32>>>(more).unwrap().0, answers);
-        }
-    }
-
-    #[test]
     fn name_follows_absent_fields() {
         let mut named = item(None);
         named.metadata.name = "lb1".to_owned();
@@ -512,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn pause_follows_the_fields_that_version_0_5_reads() {
+    fn pause_follows_the_other_fields() {
         for name in ["", "lb1"] {
             let mut paused = item(None);
             paused.metadata.name = name.to_owned();
@@ -534,12 +521,9 @@ mod tests {
     }
 
     #[test]
-    fn items_are_compatible_with_version_0_1() {
+    fn item_without_optional_fields_is_read_so_that_any_release_can_be_refused() {
         for answers in [None, Some(vec![]), Some(vec![7, 8])] {
             let published = item(answers);
-            // Decode the way version 0.1 does.
-            let old: Item = postcard::from_bytes(&published.encode()).unwrap();
-            assert_eq!(old, item(None));
             assert_eq!(Item::decode(&published.encode()).unwrap(), published);
         }
         let old = postcard::to_stdvec(&item(Some(vec![7]))).unwrap();

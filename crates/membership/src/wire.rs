@@ -78,7 +78,7 @@ pub(crate) enum Contact {
     Stale { newest: u64 },
     /// The receiver is reachable but suspected. It passes this update to foca, which refutes it at once.
     Suspected(foca::Member<Identity>),
-    /// The receiver's hello has arrived from this address instead of its own. Since version 0.7.
+    /// The receiver's hello has arrived from this address instead of its own.
     Translated { nonce: u64, source: IpAddr },
 }
 

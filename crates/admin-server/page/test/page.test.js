@@ -34,7 +34,7 @@ import * as view from "../view.js";
 function member(id, other = {}) {
   return {
     id, name: "", address: `10.0.1.${id}`, site: "", weight: 100, state: "active", liveness: "alive", boot: 1, generation: 1, cache: true,
-    version: "0.1.0", admin_address: null, view_digest: "aa", waits: null, ready: false, flows: 10, unprotected_flows: 0,
+    version: "0.9.0", admin_address: null, view_digest: "aa", waits: null, ready: false, flows: 10, unprotected_flows: 0,
     rows_owned: 100, rows_backed_up: 100, overridden: null, ...other,
   };
 }
@@ -78,7 +78,7 @@ function snapshot({ members, services, status, actions, problems = [], missing =
       cluster: "lab", local: 1, view_digest: "aa", pending_view: null, warnings: [], members: listed, lost: [], sites: [], ...members,
     },
     status: {
-      cluster: "lab", local: 1, version: "0.3.0", forwarder: "xdp", uptime_ms: 1000, health: { ready: true, safe_to_lose: true, replicated: true, reasons: [], awaits_acknowledgements: false, notes: [] },
+      cluster: "lab", local: 1, version: "0.9.0", forwarder: "xdp", uptime_ms: 1000, health: { ready: true, safe_to_lose: true, replicated: true, reasons: [], awaits_acknowledgements: false, notes: [] },
       warnings: [], members: listed.map((member) => ({ ...member, uptime_ms: 3 * 86_400_000, usage: usage(member.flows) })), lost: [], vips: [],
       services: 1, backends: 2, unhealthy: [], overrides: [], last_reload: null, usage: null, coverage: null, history: [], blocks: [],
       problems: { problems, missing }, ...status,
@@ -518,10 +518,10 @@ test("flow tables and sources are shown with their capacity", () => {
 });
 
 test("members show their version and uptime, unless they cannot be asked", () => {
-  assert.match(text(memberTable(snapshot(), ALL)), /active 0\.1\.0 up 3 days 33\.3 % 10 0/);
+  assert.match(text(memberTable(snapshot(), ALL)), /active 0\.9\.0 up 3 days 33\.3 % 10 0/);
   const coverage = { age_ms: 0, complete: true, missing: [2], warnings: ["member 2 cannot be asked"] };
   const old = snapshot({ status: { members: [], coverage } });
-  assert.match(text(memberTable(old, ALL)), /active 0\.1\.0 33\.3 % - 0/);
+  assert.match(text(memberTable(old, ALL)), /active 0\.9\.0 33\.3 % - 0/);
   assert.equal(text(view.remarks(old)), "The figures lack the traffic of member 2.");
 });
 

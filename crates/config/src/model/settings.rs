@@ -182,7 +182,7 @@ pub struct ClusterConfig {
     /// If true, a hand-off that exceeds the path MTU is fragmented, which is slower. If false, the client gets an ICMP
     /// "too big" error. An MTU of 1,600 between members avoids both.
     ///
-    /// Default: on once every member runs version 0.2 or later.
+    /// Default: on.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub handoff_fragment: Option<bool>,
     /// With `other`, the backup is the best-ranked member outside the owner's site, if there is one. Cluster-wide.

@@ -64,7 +64,7 @@ pub(super) struct Resumed {
     pub(super) boot: u64,
     /// The tables rank no other member, so there is none to wait for.
     pub(super) alone: bool,
-    /// `None` if the process had no source NAT, or ran a release before 0.7.
+    /// `None` if the process had no source NAT.
     pub(super) holds: Option<Holds>,
 }
 
@@ -126,7 +126,7 @@ fn checkpoint(
     let bytes = postcard::to_stdvec(&checkpoint).ok()?;
     let holds = postcard::to_stdvec(&holds).ok()?;
     let room = MAX_BYTES.saturating_sub(bytes.len() + holds.len()) / NAT_REPLY_BYTES;
-    // Earlier releases ignore the bytes that follow the parts that they know.
+    // A release ignores the bytes that follow the parts that it knows.
     let bytes = postcard::to_extend(&nat_replies(services, planner, room), bytes).ok()?;
     Some([bytes, holds].concat())
 }
@@ -210,7 +210,7 @@ fn settings_digest(config: &Config) -> u64 {
         config.member.address
     );
     hasher.write(text.as_bytes());
-    // Hash the sites only in this mode, so that the digest still matches tables that earlier versions pinned.
+    // Hash the sites only in this mode, so that the digest still matches tables that the previous release has pinned.
     if cluster.owner_site == OwnerSite::Entry {
         hasher.write(format!("{:?} {}", cluster.sites, config.member.site).as_bytes());
     }
@@ -294,7 +294,7 @@ mod tests {
             |now| resume_at(now, &config, &mut new_planner(), &stopped).map(|resumed| resumed.holds);
         assert_eq!(holds_at(2 * KEPT_FOR), Ok(holds));
         assert_eq!(holds_at(3 * KEPT_FOR), Err("the member was stopped over 5m ago".to_owned()));
-        assert_eq!(holds_in(bytes[..bytes.len() - 1].to_vec()), None, "as in release 0.6");
+        assert_eq!(holds_in(bytes[..bytes.len() - 1].to_vec()), None, "the holds are missing");
 
         planner.set_peer_nat_replies(entries);
         let bytes = checkpoint(&config, &config.services, &planner, 1, None).unwrap();

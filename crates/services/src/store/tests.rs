@@ -151,7 +151,7 @@ fn format_1_is_read() {
 }
 
 /// A daemon of 0.8 wrote the catalog and its export. If this release stored the same services in other words, applying
-/// them again would be a change, and a member of 0.8 might refuse it.
+/// them again would be a change.
 #[test]
 fn services_of_0_8_are_stored_and_exported_as_by_that_release() {
     let directory = TempDir::new().unwrap();

@@ -6,7 +6,7 @@
 //!                                          ├─► their health (reports)
 //!                                          └─► which are leaving or on standby (effective services)
 //! ```
-//! A peer is a backend of a service once its offer says so. A member of an earlier version never is.
+//! A peer is a backend of a service once its offer says so.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

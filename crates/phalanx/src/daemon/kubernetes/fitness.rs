@@ -44,7 +44,7 @@ impl Peer {
     }
 }
 
-/// Returns the peers that have published a fitness, in the order of their IDs. Version 0.3 has none.
+/// Returns the peers that have published a fitness, in the order of their IDs.
 pub(super) fn peers(local: MemberId, view: &View, advertisements: &Advertisements) -> Vec<Peer> {
     let others = view.members.iter().filter(|member| member.id != local);
     others

@@ -10,22 +10,7 @@ pub struct Release {
 }
 
 impl Release {
-    /// The first release whose XDP program handles fragmented hand-offs.
-    pub const V0_2: Self = Self::new(0, 2);
-    /// The first release that sends hellos, and leaves closing flows out of its digests.
-    pub const V0_3: Self = Self::new(0, 3);
-    /// The first release with blocks and site drains, and whose XDP program accepts fragmented echoes.
-    pub const V0_4: Self = Self::new(0, 4);
-    /// The first release with dormant records, picks and pins.
-    pub const V0_5: Self = Self::new(0, 5);
-    /// The first release that accepts hand-offs which are merged or have a partial checksum. It also has database checks
-    /// and ordered spares, and can release pins.
-    pub const V0_6: Self = Self::new(0, 6);
-    /// The first release with `owner_site = "local"`, and with provisional drains.
-    pub const V0_7: Self = Self::new(0, 7);
-    /// The first release whose health checks can name an HTTP method, or a file to send.
-    pub const V0_8: Self = Self::new(0, 8);
-    /// The first release with `single_primary` and `health.connect_timeout`, and whose members withdraw their votes.
+    /// The oldest release with which this one forms a cluster.
     pub const V0_9: Self = Self::new(0, 9);
     /// The first release that refuses members before 0.9.
     pub const V0_10: Self = Self::new(0, 10);
@@ -40,7 +25,7 @@ impl Release {
         Self { major, minor }
     }
 
-    /// Returns the release of a version such as `0.5.1`, or `None` if the text does not begin with two numbers.
+    /// Returns the release of a version such as `0.9.1`, or `None` if the text does not begin with two numbers.
     pub fn of(version: &str) -> Option<Self> {
         let mut numbers = version.split('.');
         let major = numbers.next()?.parse().ok()?;
@@ -64,14 +49,14 @@ mod tests {
         let versions = ["0.1.9", "0.2.0", "0.9.3", "0.10.1", "0.20.0", "1.0.0-rc.1"];
         let releases = versions.map(|version| Release::of(version).expect(version));
         assert!(releases.is_sorted_by(|earlier, later| earlier < later), "{releases:?}");
-        assert_eq!(Release::of("0.5.7"), Some(Release::V0_5));
-        assert_eq!(Release::V0_5.to_string(), "0.5");
-        assert!(Release::of(env!("CARGO_PKG_VERSION")) >= Some(Release::V0_5));
+        assert_eq!(Release::of("0.9.7"), Some(Release::V0_9));
+        assert_eq!(Release::V0_10.to_string(), "0.10");
+        assert!(Release::of(env!("CARGO_PKG_VERSION")) >= Some(Release::V0_10));
     }
 
     #[test]
     fn text_without_two_numbers_is_no_release() {
-        for version in ["", "x", "1", "1.", "v0.5.0", "0.x.1", "0.99999999999"] {
+        for version in ["", "x", "1", "1.", "v0.9.0", "0.x.1", "0.99999999999"] {
             assert_eq!(Release::of(version), None, "{version}");
         }
     }

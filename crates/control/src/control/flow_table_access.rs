@@ -203,6 +203,7 @@ impl Flows for OwnFlows<'_> {
         for (record, _) in applied {
             self.ended.schedule(self.now, self.planner, record, true);
             self.source_nat.handle_record(record);
+            self.source_nat.held.ends.handle_stored(record);
             self.connection_log.handle_peer_record(self.local, self.planner, self.forwarder, record);
         }
         answers

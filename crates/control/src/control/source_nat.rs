@@ -11,6 +11,7 @@ use phalanx_flow::{FlowEvent, FlowEventKind, Method, Record};
 
 use super::scans::Context;
 
+mod discarded_ends;
 pub(super) mod held_sources;
 pub(super) mod server_probes;
 pub(super) mod syn_retries;
@@ -51,5 +52,6 @@ impl SourceNat {
     pub(super) fn handle_timeout(&mut self, context: &mut Context<'_>) {
         self.retries.handle_timeout(context);
         self.probes.handle_timeout(context);
+        self.held.ends.handle_timeout(context);
     }
 }

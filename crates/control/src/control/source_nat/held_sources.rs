@@ -17,6 +17,7 @@ use phalanx_forwarder::{Forwarder, RowSet, STALE_AFTER};
 use phalanx_membership::{MemberState, MemberView, View};
 use serde::{Deserialize, Serialize};
 
+use super::discarded_ends::DiscardedEnds;
 use crate::control::row_summary::version_of;
 use crate::control::scans::{Action, Context};
 use crate::control::{Discard, discarded};
@@ -46,6 +47,7 @@ pub(in crate::control) struct HeldSources {
     pub(in crate::control) is_cut_off: bool,
     absent_for: Duration,
     last_run: Option<Instant>,
+    pub(in crate::control) ends: DiscardedEnds,
 }
 
 /// The records that one missing member may have.
@@ -195,17 +197,33 @@ impl HeldSources {
         // The peers' holds are about to end, so they may give any idle connection's source to a new client.
         if self.absent_for > context.settings.absence_limit {
             self.absent_for = Duration::ZERO;
-            remove_sources(context, Discard::LongAbsence, |record| idle_time(record) >= RECENTLY);
+            self.discard(context, Discard::LongAbsence, |_, record| idle_time(record) >= RECENTLY);
         }
         if has_begun || has_slept {
             // The peers may have removed their copies of reset records just before they missed this member, and then do
             // not hold those sources. A record stays if a missing member may still know its connection as open.
             let oldest_hold = self.holds.values().map(|hold| hold.age + REPLICATED_WITHIN).max();
-            remove_sources(context, Discard::Absence, |record| {
-                let is_needed = self.holds(record) && oldest_hold.is_some_and(|age| idle_time(record) < age);
+            self.discard(context, Discard::Absence, |held, record| {
+                let is_needed = held.holds(record) && oldest_hold.is_some_and(|age| idle_time(record) < age);
                 record.state == FlowState::Reset && !is_needed
             });
         }
+    }
+
+    /// Removes the records with source NAT that `select` accepts, and remembers the ends among them.
+    fn discard(&mut self, context: &mut Context<'_>, cause: Discard, select: impl Fn(&Self, &Record) -> bool) {
+        if !context.planner.has_sources() {
+            return;
+        }
+        let mut versions = Vec::new();
+        context.forwarder.visit(&RowSet::All, &mut |record| {
+            if record.backend.uses(Method::Snat) && select(self, record) {
+                versions.push((version_of(record), Duration::ZERO));
+                self.ends.insert(context.now, record);
+            }
+        });
+        context.forwarder.remove_versions(&versions);
+        context.actions.extend(discarded(versions.len(), cause).map(Action::Report));
     }
 
     /// Remembers the tuples of the held records, so that a source stays held if its client reuses the tuple.
@@ -234,19 +252,4 @@ impl Hold {
 
 fn idle_time(record: &Record) -> Duration {
     Duration::from_millis(record.idle_ms.into())
-}
-
-/// Removes the records with source NAT that `select` accepts.
-fn remove_sources(context: &mut Context<'_>, cause: Discard, select: impl Fn(&Record) -> bool) {
-    if !context.planner.has_sources() {
-        return;
-    }
-    let mut versions = Vec::new();
-    context.forwarder.visit(&RowSet::All, &mut |record| {
-        if record.backend.uses(Method::Snat) && select(record) {
-            versions.push((version_of(record), Duration::ZERO));
-        }
-    });
-    context.forwarder.remove_versions(&versions);
-    context.actions.extend(discarded(versions.len(), cause).map(Action::Report));
 }

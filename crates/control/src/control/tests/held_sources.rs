@@ -216,6 +216,43 @@ fn restarted_daemon_holds_for_its_predecessors_peers_unless_it_was_down_for_too_
 }
 
 #[test]
+fn end_that_a_dead_daemon_has_missed_reaches_the_peer() {
+    // Negative control: a daemon that forgets the discarded end gets the open record back.
+    for remembers in [true, false] {
+        let (mut cluster, n) = Cluster::with_open_flow();
+        assert!(cluster.segment(1, key(n), RST, CLIENT + 1, 0).to_server.is_some());
+        cluster.forwarder(1).poll_events(&mut Vec::new(), usize::MAX);
+        let now = cluster.now;
+        let control = cluster.control(1);
+        let saved = control.saved_holds();
+        control.restore_holds(now, &saved, 4 * TICK);
+        if !remembers {
+            control.source_nat = SourceNat::default();
+        }
+        // The peer may have reused the source, so the record must translate no reply until the merge.
+        assert_eq!(cluster.is_recorded(n), [false, true]);
+        cluster.show(View::clone(cluster.members[&1].0.view()));
+        cluster.pass(REPAIR_EVERY + EXPIRY);
+        assert_eq!(cluster.is_recorded(n), [!remembers; 2]);
+    }
+}
+
+#[test]
+fn discarded_end_spares_a_connection_that_has_gone_on_elsewhere() {
+    let (mut cluster, n) = Cluster::with_open_flow();
+    let open = cluster.forwarder(2).get(&key(n)).expect("a record");
+    cluster.segment(1, key(n), RST, CLIENT + 1, 0);
+    cluster.forwarder(1).poll_events(&mut Vec::new(), usize::MAX);
+    cluster.forwarder(2).upsert(&[Record { update: open.update + 2, ..open }]);
+    let now = cluster.now;
+    let saved = cluster.control(1).saved_holds();
+    cluster.control(1).restore_holds(now, &saved, 4 * TICK);
+    cluster.show(View::clone(cluster.members[&1].0.view()));
+    cluster.pass(REPAIR_EVERY + EXPIRY);
+    assert_eq!(cluster.is_recorded(n), [true; 2]);
+}
+
+#[test]
 fn member_that_was_cut_off_drops_syns_until_it_merges_or_has_steady_traffic() {
     for (was_cut_off, merges) in [(false, false), (true, false), (true, true)] {
         let (mut cluster, open) = Cluster::with_open_flow();

@@ -646,7 +646,7 @@ pub struct Usage {
     /// TCP connections that the client has closed or reset, and whose records linger.
     pub closing: u64,
     /// Those of the closing connections that carried a packet in the last 2 s, such as a download that continues after
-    /// the client's FIN.
+    /// the client's FIN. With source NAT, also the silent ones whose server has not finished.
     pub finishing: u64,
     /// TCP connections that have been silent for longer than `idle_timeout`. No other figure includes them.
     #[serde(default)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use phalanx_admin::{BackendKey, BackendStatus, MemberNames, MemberStatus, Members, ServiceStatus, Services};
 use phalanx_config::counted;
 
-/// The time after a deadline in which members find a connection and send its five probes, 0.6 s apart.
+/// The time in which members find a connection and send its five probes, 0.6 s apart.
 const PROBED_WITHIN_MS: u64 = 4_000;
 
 /// The connections for which a member has probes in one millisecond, if none of them answers.
@@ -23,8 +23,8 @@ pub(crate) enum DrainProgress {
     /// The deadline has passed, and members are resetting the remaining TCP connections. `otherwise` describes the end if
     /// their number stops falling, as it does on members of versions that probe no client.
     Resetting { line: String, otherwise: String },
-    /// The deadline has passed, and only dormant connections remain. They stay dormant if their clients answer no probe, so
-    /// `otherwise` describes the end once `limit` has passed since the deadline.
+    /// Only dormant connections remain, and members probe them: after the deadline, or with source NAT. They stay dormant if
+    /// no probe is answered, so `otherwise` describes the end once this state has lasted for `limit`.
     Probing { line: String, limit: Duration, otherwise: String },
     /// The drain has finished: no connection remains.
     Done(String),
@@ -86,6 +86,13 @@ impl DrainedBackend {
         backends.filter(|one| self.name.selects(one.key())).collect()
     }
 
+    /// The service's dormant connections that none of its listed backends has.
+    fn unlisted_dormant(&self, services: &Services) -> u64 {
+        let Some(service) = self.service(services) else { return 0 };
+        let listed: u64 = service.backends.iter().filter_map(|backend| Some(backend.usage?.dormant)).sum();
+        service.usage.map_or(0, |usage| usage.dormant.saturating_sub(listed))
+    }
+
     /// Evaluates a response that was requested `elapsed_ms` after all members had applied the drain.
     pub(crate) fn progress(&self, services: &Services, elapsed_ms: u64) -> DrainProgress {
         self.progress_with(services, elapsed_ms, None)
@@ -118,7 +125,10 @@ impl DrainedBackend {
         }
         let (mut active, mut half_open, mut closing, mut before_deadline) = (0, 0, 0, 0);
         let clients: u64 = backends.iter().filter_map(|backend| backend.pinned_clients).sum();
-        let mut dormant = 0;
+        let has_source = self.service(services).is_some_and(|one| one.source_prefix.is_some());
+        // A removed backend is not listed for its dormant connections alone.
+        let mut dormant = if has_source && backends.is_empty() { self.unlisted_dormant(services) } else { 0 };
+        let mut finishing = 0;
         let mut dormant_before_deadline = 0;
         let mut dormant_after_deadline = 0;
         for backend in backends {
@@ -132,6 +142,7 @@ impl DrainedBackend {
             active += usage.active;
             half_open += usage.half_open;
             closing += usage.closing;
+            finishing += usage.finishing;
             if backend.overridden.as_ref().is_none_or(|set| set.resets_in_ms != Some(0)) {
                 before_deadline += usage.unfinished();
             }
@@ -142,7 +153,9 @@ impl DrainedBackend {
             _ => format!(", {} within affinity_timeout", counted(clients as usize, "client", "clients")),
         };
         let idle = if dormant > 0 { format!(", {dormant} dormant") } else { String::new() };
-        let counts = format!("{name}: {active} active, {closing} closing{opening}{idle}{pinned}");
+        let half_closed = if finishing > 0 { format!(" ({finishing} half-closed)") } else { String::new() };
+        let counts =
+            format!("{name}: {active} active, {closing} closing{half_closed}{opening}{idle}{pinned}");
         let done = format!("{name} has no active connections ({closing} closing{idle})");
         if active > 0 && before_deadline == 0 {
             let otherwise = format!(
@@ -171,6 +184,12 @@ impl DrainedBackend {
                     PROBED_WITHIN_MS + dormant_after_deadline / PROBED_PER_MS + coverage.age_ms,
                 ),
                 otherwise: format!("{done}; the clients of the dormant ones have answered no probe"),
+            }
+        } else if dormant > 0 && has_source {
+            DrainProgress::Probing {
+                line: format!("{name}: probing {dormant} dormant connections"),
+                limit: Duration::from_millis(PROBED_WITHIN_MS + dormant / PROBED_PER_MS + coverage.age_ms),
+                otherwise: format!("{done}; neither end of the dormant ones has answered as an open socket"),
             }
         } else if dormant > 0 {
             DrainProgress::Done(format!(
@@ -424,6 +443,17 @@ mod tests {
             without_deadline.starts_with("Done") && without_deadline.contains("2000 dormant"),
             "{without_deadline}"
         );
+        let with_source_nat = progress(|all| {
+            with_dormant(all, None);
+            all.services[0].source_prefix = "10.0.3.16/29".parse().ok();
+        });
+        assert!(with_source_nat.starts_with("Probing"), "{with_source_nat}");
+        let removed = progress(|all| {
+            all.services[0].source_prefix = "10.0.3.16/29".parse().ok();
+            all.services[0].usage = Some(Usage { dormant: 3, ..Usage::default() });
+            all.services[0].backends.clear();
+        });
+        assert!(removed.contains("probing 3 dormant"), "{removed}");
         assert!(progress(|all| with_dormant(all, Some(1))).starts_with("Waiting"));
         let probing = progress(|all| with_dormant(all, Some(0)));
         assert!(probing.starts_with("Probing") && probing.contains("limit: 5.1s"), "{probing}");

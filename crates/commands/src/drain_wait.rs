@@ -97,6 +97,9 @@ async fn wait(client: &Client, drained: &Drained, began: Instant) -> anyhow::Res
         };
         if matches!(progress, DrainProgress::Resetting { .. } | DrainProgress::Probing { .. }) {
             overdue_since.get_or_insert_with(Instant::now);
+        } else {
+            // A connection that becomes dormant later needs the time for its probes too.
+            overdue_since = None;
         }
         let line = match progress {
             DrainProgress::Done(done) => return Ok(done),

@@ -34,6 +34,7 @@ mod flow_table_access;
 mod flow_table_preallocation;
 mod flush_pacing;
 mod graceful_leave;
+mod half_closed_flows;
 mod handover;
 mod interval_timer;
 mod lasting_guesses;
@@ -571,6 +572,7 @@ impl Control {
             self.switch(now, &change, planned_before.as_deref());
             self.scans.probes.rescan();
             self.scans.unconfirmed.rescan();
+            self.source_nat.drains.rescan();
         } else if is_pending_view_gone {
             self.cancel_planned_change(now, planned_before.as_deref());
         }
@@ -643,6 +645,9 @@ impl Control {
 
     /// Handles the forwarder's events and runs the timers.
     pub fn handle_timeout(&mut self, now: Instant) {
+        if self.last_run.is_none() {
+            self.source_nat.drains.set_backends(now, self.planner.drained_sources());
+        }
         let paused_for = self
             .last_run
             .replace(now)
@@ -898,6 +903,10 @@ impl Control {
     /// Installs the planner's forwarding plan in the forwarder.
     fn install(&mut self) {
         flow_table_access::install(&*self.forwarder, &self.planner, &mut self.events);
+        // The first turn reads the drains itself.
+        if let Some(now) = self.last_run {
+            self.source_nat.drains.set_backends(now, self.planner.drained_sources());
+        }
         // A new plan discards the forwarder's picks, so they must be written again soon.
         self.scans.load.hurry();
     }

@@ -48,6 +48,17 @@ impl Record {
         matches!(self.state, FlowState::Established) && !self.is_dormant()
     }
 
+    /// Whether the client of a flow with source NAT has sent its FIN, and the server is not known to have finished. The
+    /// record may be dormant.
+    pub const fn is_half_closed(&self) -> bool {
+        matches!(self.state, FlowState::Closing) && self.backend.uses(Method::Snat)
+    }
+
+    /// Whether the flow is active or [half-closed](Self::is_half_closed), and so becomes dormant instead of expiring.
+    pub const fn may_become_dormant(&self) -> bool {
+        self.is_active() || self.is_half_closed() && !self.is_dormant()
+    }
+
     /// How far the connection's handshake has come.
     pub const fn handshake(&self) -> Handshake {
         Handshake::of(self.state, self.update, self.backend.uses(Method::Snat))

@@ -59,16 +59,22 @@ pub enum FlowEventKind {
     Occupied = 10,
     /// With source NAT, a RST with this sequence number has passed to the client. It may have been forged.
     ServerReset = 11,
-    /// With source NAT, the server's answer to a probe shows that it has no socket for the connection.
+    /// With source NAT, the answer to the probe with this sequence number shows that the server has no socket for the
+    /// connection.
     ServerGone = 12,
+    /// With source NAT, the server of a dormant or half-closed connection has answered as a living socket does.
+    ServerAlive = 13,
 }
 
 impl FlowEventKind {
     /// Whether the event reports a server's reply, and no change of the record. Only the acting owner raises these,
-    /// except for [`Self::ServerGone`].
+    /// except for [`Self::ServerGone`] and [`Self::ServerAlive`].
     #[inline(always)]
     pub const fn is_about_reply(self) -> bool {
-        matches!(self, Self::Refused | Self::Occupied | Self::ServerReset | Self::ServerGone)
+        matches!(
+            self,
+            Self::Refused | Self::Occupied | Self::ServerReset | Self::ServerGone | Self::ServerAlive
+        )
     }
 
     /// Whether the forwarder queues the event for the daemon. A new flow that need not be replicated yet requires no

@@ -128,6 +128,10 @@ pub const fn probe_sequence(secret_hash: u64) -> u32 {
     (secret_hash >> u32::BITS) as u32
 }
 
+/// The bit by which a *harmless* probe's sequence number differs from the [`probe_sequence`]. Its answer never ends a
+/// record. Members of 0.9 do not recognize that answer.
+pub const HARMLESS_PROBE: u32 = 1;
+
 /// The sequence numbers that a member notes in its own entry of a flow. They are not replicated.
 impl FlowEntry {
     /// Whether the entry has the sequence number of a SYN that the backend has not answered.

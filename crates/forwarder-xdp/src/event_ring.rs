@@ -85,6 +85,7 @@ pub(crate) fn kind_of(number: u8) -> Option<FlowEventKind> {
         FlowEventKind::Occupied,
         FlowEventKind::ServerReset,
         FlowEventKind::ServerGone,
+        FlowEventKind::ServerAlive,
     ]
     .into_iter()
     .find(|kind| *kind as u8 == number)

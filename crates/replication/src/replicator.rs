@@ -326,7 +326,8 @@ impl Replicator {
             FlowEventKind::Refused
             | FlowEventKind::Occupied
             | FlowEventKind::ServerReset
-            | FlowEventKind::ServerGone => {}
+            | FlowEventKind::ServerGone
+            | FlowEventKind::ServerAlive => {}
         }
     }
 

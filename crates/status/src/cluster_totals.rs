@@ -52,7 +52,7 @@ pub(crate) enum Phase {
     HalfOpen,
     Active,
     Dormant,
-    /// Closing, with a packet in the last [`FINISHING_MS`].
+    /// Closing, with source NAT or a packet in the last [`FINISHING_MS`].
     Finishing,
     Closing,
 }
@@ -143,7 +143,9 @@ impl FlowGroup {
             if is_opening(record) { Phase::HalfOpen } else { Phase::Active }
         } else if FlowClass::of(record, None) == FlowClass::Dormant {
             Phase::Dormant
-        } else if record.state == FlowState::Closing && record.idle_ms < FINISHING_MS {
+        } else if record.is_half_closed()
+            || record.state == FlowState::Closing && record.idle_ms < FINISHING_MS
+        {
             Phase::Finishing
         } else {
             Phase::Closing
@@ -412,6 +414,19 @@ mod tests {
         let Usage { active, half_open, closing, finishing, .. } =
             Counts::sum(counts.share(&[]).into_values()).usage();
         assert_eq!((active, half_open, closing, finishing), (1, 1, 3, 1));
+    }
+
+    #[test]
+    fn silent_half_closed_connection_is_finishing_only_with_source_nat_and_until_it_is_dormant() {
+        for (method, flags, expected) in [
+            (Method::Snat, 0, Phase::Finishing),
+            (Method::Snat, FlowFlags::DORMANT, Phase::Dormant),
+            (Method::Nat, 0, Phase::Closing),
+        ] {
+            let backend = BackendId::new([10, 0, 2, 21].into(), method, 80);
+            let record = Record { backend, flags: FlowFlags(flags), ..record(FlowState::Closing, 600_000) };
+            assert_eq!(FlowGroup::of(MemberId(1), WEB, &record, [None; 3]).phase, expected, "{record:?}");
+        }
     }
 
     #[test]

@@ -155,7 +155,10 @@ impl Verdicts {
         }
         let ids = service.backends.iter().map(|backend| service.backend_id(backend));
         let unhealthy = ids.filter(|id| self.health().is_unhealthy(service.key(), *id)).collect();
-        FailedBackends { unhealthy, evicted, unprobed, unpinned: Vec::new() }
+        let drained = service.backends.iter().filter(|backend| backend.effective_weight() == 0);
+        let drained = drained.map(|backend| service.backend_id(backend));
+        let drained = drained.filter(|id| id.snat_endpoint().is_some()).collect();
+        FailedBackends { unhealthy, evicted, unprobed, unpinned: Vec::new(), drained }
     }
 
     pub(crate) fn evidence<'a>(&'a self, now: Instant, overrides: &'a Overrides) -> Evidence<'a> {

@@ -3,6 +3,8 @@
 //! With short connections most records are of ended flows. They are queued by deadline, so finding them needs no scan.
 //! The queue is only an index: the flow table decides whether an entry still applies, and the forwarder's own scan
 //! expires any flow that the queue has missed.
+//!
+//! With source NAT, the linger time removes no [half-closed](super::half_closed_flows) flow.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,6 +13,7 @@ use phalanx_flow::{BackendId, FlowKey, FlowState, Method, Record};
 use phalanx_forwarder::engine::entry::with_report_delay;
 
 use super::Control;
+use super::half_closed_flows::keeps_half_closed;
 use crate::planner::Planner;
 
 /// The resolution of the deadlines. In this module, a *slot* is a time interval of this length, and not a hash slot.
@@ -145,10 +148,16 @@ impl Control {
             flow.backend.uses(Method::Snat) && self.source_nat.held.holds_version(&flow.key, flow.created_at)
         };
         let mut due = Vec::new();
+        let mut half_closed = Vec::new();
+        let keeps_half_closed = keeps_half_closed(&self.view);
+        let is_kept = |(_, flow): &mut (u64, Ended)| {
+            keeps_half_closed && flow.state == FlowState::Closing && flow.backend.uses(Method::Snat)
+        };
         let mut budget = REMOVAL_BATCH;
         for queue in [&mut self.ended.needed, &mut self.ended.evictable] {
             let mut taken = queue.take(current, budget);
             budget -= taken.len();
+            half_closed.extend(taken.extract_if(.., is_kept));
             for (_, flow) in taken.extract_if(.., is_held) {
                 queue.insert(current + HELD_SLOTS, flow);
             }
@@ -156,6 +165,12 @@ impl Control {
         }
         self.ended.is_late = budget == 0;
         self.remove_ended(now, current, &due);
+        for (_, flow) in half_closed {
+            if let Some(after) = self.review_half_closed(now, (flow.key, flow.created_at, flow.update)) {
+                let slot = self.ended.slot_of(now, after) + 1;
+                self.ended.needed.insert(slot, flow);
+            }
+        }
     }
 
     /// Removes the ended flows that would expire first, until the flow table has room again or the turn's limit is

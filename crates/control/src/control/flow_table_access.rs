@@ -86,12 +86,12 @@ impl OwnFlows<'_> {
         self.forwarder
     }
 
-    /// Makes the flow table's current record of an active flow dormant, and returns the new version. Returns `None` if
-    /// the flow is not active, or the flow table refuses the new version.
+    /// Makes the flow table's current record of a flow dormant, and returns the new version. Returns `None` if it
+    /// [may not become dormant](Record::may_become_dormant), or the flow table refuses the new version.
     pub(super) fn set_dormant(&mut self, current: &Record) -> Option<Record> {
         let flags = current.flags.with(FlowFlags::LOCAL, false).with(FlowFlags::DORMANT, true);
         let dormant = Record { flags, update: current.update.wrapping_add(1), ..*current };
-        if !current.is_active() || self.upsert(&[dormant]) != [Upserted::Applied] {
+        if !current.may_become_dormant() || self.upsert(&[dormant]) != [Upserted::Applied] {
             return None;
         }
         // The upsert has cleared the stale flag, although no other member has confirmed the record.
@@ -157,8 +157,14 @@ impl Flows for OwnFlows<'_> {
         let idle = Duration::from_millis(record.idle_ms.into());
         let dormancy = if record.is_dormant() { self.planner.dormancy(&record.key) } else { Duration::ZERO };
         let service = self.planner.service_of(&record.key);
-        record.state == FlowState::Established
-            && service.is_some_and(|service| idle > with_report_delay(service.idle) + dormancy)
+        service.is_some_and(|service| {
+            let timeout = match record.state {
+                FlowState::Established => service.idle,
+                _ if record.is_half_closed() => service.idle.max(service.linger),
+                _ => return false,
+            };
+            idle > with_report_delay(timeout) + dormancy
+        })
     }
 
     fn make_dormant(&mut self, idle: &Record) -> Option<Record> {

@@ -141,10 +141,11 @@ impl Control {
     pub fn work_interval(&self) -> Option<Duration> {
         if self.has_waiting_events {
             Some(Duration::ZERO)
-        } else if self
-            .last_run
-            .is_some_and(|now| self.scans.is_urgent(now) || self.source_nat.probes.is_due(now))
-            || self.ended.is_late
+        } else if self.last_run.is_some_and(|now| {
+            self.scans.is_urgent(now)
+                || self.source_nat.probes.is_due(now)
+                || self.source_nat.drains.is_due(now)
+        }) || self.ended.is_late
         {
             Some(URGENT_POLL_INTERVAL)
         } else {

@@ -106,7 +106,7 @@ pub(super) enum Action {
     Replay { records: Vec<Record>, has_lost_events: bool },
     /// Store these new versions of records, and replicate those that are still the newest.
     Update(Vec<Record>),
-    /// Make this active flow dormant.
+    /// Make this active or half-closed flow dormant.
     MakeDormant(Record),
     /// Ask the server of this flow with source NAT whether it still has the connection.
     AskServer(Record),

@@ -12,11 +12,13 @@ use phalanx_flow::{FlowEvent, FlowEventKind, Method, Record};
 use super::scans::Context;
 
 mod discarded_ends;
+pub(super) mod drain_probes;
 pub(super) mod held_sources;
 pub(super) mod server_probes;
 pub(super) mod syn_retries;
 pub(super) mod withheld_refusals;
 
+use drain_probes::DrainProbes;
 use held_sources::HeldSources;
 use server_probes::ServerProbes;
 use syn_retries::SynRetries;
@@ -26,6 +28,7 @@ use syn_retries::SynRetries;
 pub(super) struct SourceNat {
     pub(super) retries: SynRetries,
     pub(super) probes: ServerProbes,
+    pub(super) drains: DrainProbes,
     pub(super) held: HeldSources,
 }
 
@@ -36,7 +39,8 @@ impl SourceNat {
             FlowEventKind::Refused => self.retries.handle_refusal(context, event),
             FlowEventKind::Occupied => self.retries.handle_occupied_source(context, event),
             FlowEventKind::ServerReset => self.probes.handle_server_reset(context, &event.record),
-            FlowEventKind::ServerGone => self.probes.handle_server_gone(context, &event.record),
+            FlowEventKind::ServerGone => self.probes.handle_server_gone(context, event),
+            FlowEventKind::ServerAlive => self.drains.handle_server_alive(context, &event.record),
             _ => {}
         }
     }
@@ -46,12 +50,14 @@ impl SourceNat {
         if record.backend.uses(Method::Snat) {
             self.retries.handle_record(record);
             self.probes.handle_record(record);
+            self.drains.handle_record(record);
         }
     }
 
     pub(super) fn handle_timeout(&mut self, context: &mut Context<'_>) {
         self.retries.handle_timeout(context);
         self.probes.handle_timeout(context);
+        self.drains.handle_timeout(context, &mut self.probes.counters);
         self.held.ends.handle_timeout(context);
     }
 }

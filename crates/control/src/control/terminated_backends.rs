@@ -7,7 +7,7 @@
 use std::collections::HashSet;
 use std::time::Instant;
 
-use phalanx_flow::{BackendId, FlowFlags, FlowState, Record};
+use phalanx_flow::{BackendId, FlowFlags, FlowState, Method, Record};
 use phalanx_forwarder::ServiceKey;
 
 use super::removed_backends::lists_agree;
@@ -79,14 +79,15 @@ impl Scan for TerminatedBackends {
 }
 
 fn is_terminated(planner: &Planner, backends: &Backends, record: &Record) -> bool {
-    record.state.is_live()
+    (record.state.is_live() || record.is_half_closed())
         && planner
             .service_of(&record.key)
             .is_some_and(|service| backends.contains(&(service.key(), record.backend)))
 }
 
-/// Returns the record as a FIN of the client would leave it.
+/// Returns the record as a FIN of the client would leave it. With source NAT that would only half close it, so it is reset.
 fn closed(record: &Record) -> Record {
     let flags = FlowFlags(record.flags.0 & !(FlowFlags::LOCAL | FlowFlags::DORMANT));
-    Record { state: FlowState::Closing, update: record.update.wrapping_add(1), flags, idle_ms: 0, ..*record }
+    let state = if record.backend.uses(Method::Snat) { FlowState::Reset } else { FlowState::Closing };
+    Record { state, update: record.update.wrapping_add(1), flags, idle_ms: 0, ..*record }
 }

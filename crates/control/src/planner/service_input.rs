@@ -78,6 +78,8 @@ pub struct FailedBackends {
     pub unprobed: Vec<BackendId>,
     /// Further ones that keep no pinned clients unless they are usable, such as spares.
     pub unpinned: Vec<BackendId>,
+    /// Those with source NAT that are drained or have weight 0. Their half-closed and dormant connections get probes.
+    pub drained: Vec<BackendId>,
 }
 
 impl FailedBackends {

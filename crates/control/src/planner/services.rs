@@ -295,7 +295,7 @@ impl ServicePlan {
     }
 
     /// The removed backends that flows still use. One that a reload has added again since the last scan is left out.
-    fn removed(&self) -> impl Iterator<Item = BackendId> {
+    pub(super) fn removed(&self) -> impl Iterator<Item = BackendId> {
         self.removed_backends
             .iter()
             .copied()

@@ -188,7 +188,9 @@ impl<T: Tables> Facts<'_, T> {
     const fn may_use_ended_record(&self) -> bool {
         let (input, newest) = (self.env.input, &self.records.newest);
         let sees_entry_site = self.records.sees_all_sites || input.entry_site == input.local.site;
-        self.is_acting_owner() && newest.is_fresh() && !newest.is_stale() && sees_entry_site
+        // The ACK of the server's FIN belongs to the record's connection however late it is. No other member would recognize it.
+        let is_same_connection = newest.is_fresh() || newest.entry.is_closed_by(self.env.packet);
+        self.is_acting_owner() && is_same_connection && !newest.is_stale() && sees_entry_site
     }
 
     /// Rules 3 and 10: without a lease the last member does not use an ended record, because the tuple may be in use again.

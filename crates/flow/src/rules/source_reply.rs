@@ -18,11 +18,12 @@ use super::classify_packet::Env;
 use super::packet_context::PacketContext;
 use super::record_lookup::{Candidate, Source};
 use super::select_rule::Step;
+use crate::cache_fill::FRESH_MS;
 use crate::decide::{Action, Arrival, Decision, DropReason, Outcome, ServiceMatch, SourceTables, Verdict};
 use crate::key::TCP;
 use crate::nat::Side;
 use crate::packet::{Fragment, Packet, PacketKind, tcp_flags};
-use crate::source_nat::{Claim, OCCUPIED, SourceKey, probe_sequence, secret_hash};
+use crate::source_nat::{Claim, HARMLESS_PROBE, OCCUPIED, SourceKey, probe_sequence, secret_hash};
 use crate::{BackendIndex, FlowEntry, FlowEventKind, FlowSeed, FlowState, MemberId, MemberSlot, flow_hash};
 
 /// The most data in a SYN that its answer may acknowledge (TCP Fast Open, RFC 7413).
@@ -107,8 +108,9 @@ fn answers_probe<T: SourceTables>(claim: &Claim, packet: &Packet, seed: FlowSeed
     let flags = packet.tcp_flags();
     flags & tcp_flags::ACK != 0
         && flags & (tcp_flags::SYN | tcp_flags::RST) != 0
-        && packet.tcp_acknowledgment.wrapping_sub(1)
+        && packet.tcp_acknowledgment.wrapping_sub(1) | HARMLESS_PROBE
             == probe_sequence(secret_hash(seed, tables.cookie(), &claim.key, claim.entry.created_at))
+                | HARMLESS_PROBE
 }
 
 /// Reports to the daemon that the server no longer has the connection, and does not pass the probe's answer to the
@@ -116,6 +118,7 @@ fn answers_probe<T: SourceTables>(claim: &Claim, packet: &Packet, seed: FlowSeed
 #[inline(always)]
 const fn report_probe_answer(entry: &FlowEntry, packet: &Packet, decision: &mut Decision) {
     decision.entry = *entry;
+    decision.entry.set_sequence(packet.tcp_acknowledgment.wrapping_sub(1));
     decision.event = Some(FlowEventKind::ServerGone);
     let has_opened = packet.tcp_flags() & tcp_flags::SYN != 0;
     let verdict = if has_opened { Verdict::Reset(BackendIndex::NONE) } else { Verdict::Withhold };
@@ -158,6 +161,16 @@ const fn may_end_connection(packet: &Packet) -> bool {
     packet.is_rejection || packet.tcp_flags() & (tcp_flags::FIN | tcp_flags::RST) != 0
 }
 
+/// Whether the reply is a bare ACK, as a living socket answers a probe, and its record is dormant, or half-closed and silent.
+/// The ACK of a client's FIN comes too soon to count.
+#[inline(always)]
+const fn shows_living_socket(entry: &FlowEntry, packet: &Packet, now_ms: u64) -> bool {
+    let is_silent = now_ms.saturating_sub(entry.last_seen_ms) >= FRESH_MS / 2;
+    (entry.is_dormant() || matches!(entry.flow_state(), FlowState::Closing) && is_silent)
+        && packet.tcp_flags() & (SYN_ACK | tcp_flags::FIN | tcp_flags::RST) == tcp_flags::ACK
+        && packet.payload_length == 0
+}
+
 /// Whether [`gather_reply`] has found that the backend replied to this member's SYN with a bare ACK, and so already has
 /// a socket for the source.
 #[inline(always)]
@@ -191,7 +204,8 @@ pub fn resolve_reply<T: SourceTables>(
 }
 
 impl<T: SourceTables> Resolution<'_, T> {
-    /// Lets the acting owner learn from the reply what has happened to the server's socket. Other members do nothing.
+    /// Lets the acting owner learn from the reply what has happened to the server's socket. Other members only
+    /// report a [living socket](shows_living_socket).
     ///
     /// Three cases raise an event for the daemon: the source is occupied by another socket, the server refuses the SYN,
     /// or it sends a RST. A refusal is also withheld from the client, so that the daemon can try another backend. A FIN
@@ -199,6 +213,10 @@ impl<T: SourceTables> Resolution<'_, T> {
     #[inline(always)]
     fn observe_reply(&self, decision: &mut Decision) {
         let (env, newest) = (&self.facts.env, &self.facts.records.newest);
+        if newest.is_some() && shows_living_socket(&newest.entry, env.packet, env.input.local.now_ms) {
+            decision.entry = newest.entry;
+            decision.event = Some(FlowEventKind::ServerAlive);
+        }
         if !self.facts.is_acting_owner() {
             return;
         }

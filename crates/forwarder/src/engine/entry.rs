@@ -4,7 +4,9 @@ use std::cmp::Ordering;
 use std::time::Duration;
 
 use phalanx_flow::entry::{long_ago, low};
-use phalanx_flow::{BackendId, BackendIndex, FlowEntry, FlowFlags, FlowKey, FlowState, Record, Version};
+use phalanx_flow::{
+    BackendId, BackendIndex, FlowEntry, FlowFlags, FlowKey, FlowState, Method, Record, Version,
+};
 
 use super::CompiledPlan;
 use crate::plan::PlanService;
@@ -102,5 +104,11 @@ fn lifetime_in(service: &PlanService, state: FlowState) -> Duration {
 pub fn lifetime(plan: &CompiledPlan, key: &FlowKey, entry: &FlowEntry) -> Duration {
     let Some(service) = plan.service_of(key) else { return ORPHAN_LIFE };
     let dormancy = if entry.is_dormant() { service.dormant } else { Duration::ZERO };
-    lifetime_in(service, entry.flow_state()) + dormancy
+    let lifetime = lifetime_in(service, entry.flow_state());
+    let has_source = || plan.backend(entry.backend).is_some_and(|backend| backend.id.uses(Method::Snat));
+    // With source NAT, a half-closed connection is open until its server says otherwise.
+    if entry.flow_state() == FlowState::Closing && has_source() {
+        return lifetime.max(lifetime_in(service, FlowState::Established)) + dormancy;
+    }
+    lifetime + dormancy
 }

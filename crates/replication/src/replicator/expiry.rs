@@ -2,7 +2,7 @@
 //!
 //! Only the owner knows the packets of an established flow, so it decides once no holder has seen one: the record becomes
 //! dormant, or is removed and its end announced. Every holder is notified of the packets of an ended flow, and removes that
-//! record on its own.
+//! record on its own. With source NAT, a half-closed flow expires as an established one does.
 
 use std::time::{Duration, Instant};
 
@@ -61,19 +61,14 @@ impl Replicator {
 
     pub(super) fn expire(&mut self, flows: &mut dyn Flows, record: Record, urgent: bool) {
         let Record { key, created_at, .. } = record;
-        match record.state {
-            FlowState::Established => {
-                if self.idle.len() < MAX_WAITING && self.idle.insert(self.now, record) {
-                    self.query_idle(flows, &key);
-                }
+        if record.state == FlowState::Established || record.is_half_closed() {
+            if self.idle.len() < MAX_WAITING && self.idle.insert(self.now, record) {
+                self.query_idle(flows, &key);
             }
-            FlowState::HalfOpen | FlowState::Closing | FlowState::Reset => {
-                if self.remove(flows, &record, self.now, false) && (urgent || self.needs_replication(&record))
-                {
-                    let is_protected = !record.state.is_live() && record.flags.has(FlowFlags::PROTECTED);
-                    self.finish(key, created_at, self.seen(record.idle_ms, self.now), is_protected);
-                }
-            }
+        } else if self.remove(flows, &record, self.now, false) && (urgent || self.needs_replication(&record))
+        {
+            let is_protected = !record.state.is_live() && record.flags.has(FlowFlags::PROTECTED);
+            self.finish(key, created_at, self.seen(record.idle_ms, self.now), is_protected);
         }
     }
 

@@ -367,7 +367,7 @@ async fn connections_at_risk(daemon: &Arc<impl Daemon>, at_risk: &[(ServiceSpec,
         return vec![unknown.to_owned()];
     };
     // Refused SYNs stay half-open, and must not keep a broken service from being replaced.
-    let open = |usage: &Usage| usage.active + usage.finishing;
+    let open = |usage: &Usage| usage.active + usage.finishing + usage.dormant;
     let has_recent_clients = |usage: &Usage| match usage.handshakes {
         Some(handshakes) => handshakes.completed > 0,
         None => usage.rates.packets_per_second > 0.0,
@@ -376,7 +376,11 @@ async fn connections_at_risk(daemon: &Arc<impl Daemon>, at_risk: &[(ServiceSpec,
         open(usage) > 0 || *risk == Risk::RemovedByOtherSite && has_recent_clients(usage)
     });
     in_use.map(|((ServiceSpec { name, sites, .. }, risk), usage)| {
-        let connections = counted(open(&usage) as usize, "open connection", "open connections");
+        let mut connections = counted(open(&usage) as usize, "open connection", "open connections");
+        // `phalanx connections` does not list these, and they may last for a day.
+        if usage.dormant > 0 {
+            connections = format!("{connections} ({} dormant)", usage.dormant);
+        }
         match risk {
             Risk::Removed => format!(
                 "service {name} has {connections}, which its removal would break: wait for them to end"

@@ -7,6 +7,7 @@ mod gateway;
 mod host_setup;
 mod host_traffic;
 mod missing_replies;
+mod open_connections;
 mod pgbench;
 mod server_replies;
 mod shared_hosts;

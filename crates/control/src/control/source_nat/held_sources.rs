@@ -211,7 +211,12 @@ impl HeldSources {
     }
 
     /// Removes the records with source NAT that `select` accepts, and remembers the ends among them.
-    fn discard(&mut self, context: &mut Context<'_>, cause: Discard, select: impl Fn(&Self, &Record) -> bool) {
+    fn discard(
+        &mut self,
+        context: &mut Context<'_>,
+        cause: Discard,
+        select: impl Fn(&Self, &Record) -> bool,
+    ) {
         if !context.planner.has_sources() {
             return;
         }

@@ -1,0 +1,77 @@
+//! With method `snat`, a connection is open until its server says otherwise.
+
+use std::io::{Read as _, Write as _};
+use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::process::Output;
+
+use phalanx_integration::network::FAMILIES;
+use phalanx_integration::{nft, until};
+
+use super::NatSite;
+use super::source_nat::ANSWER_ARP;
+use super::source_nat_servers::{PORT, open, services};
+
+/// Makes `services` the catalog's only ones.
+fn apply(site: &NatSite, services: &str) -> Output {
+    let file = site.directory.path().join("services.toml");
+    std::fs::write(&file, services).unwrap();
+    site.phalanx(1, &["apply", "--prune", file.to_str().unwrap()])
+}
+
+/// Starts a service of each family with these settings, and returns both ends of `count` connections to each.
+fn connections(site: &mut NatSite, lines: &str, count: usize) -> Vec<[TcpStream; 2]> {
+    site.start(ANSWER_ARP, "");
+    let applied = apply(site, &services(80, lines, |family| vec![(family.near(), PORT).into()]));
+    assert!(applied.status.success(), "{applied:?}");
+    let mut connections = Vec::new();
+    for family in FAMILIES {
+        let listener = site.network.near.listen((family.near(), PORT).into(), 128).unwrap();
+        listener.set_nonblocking(true).unwrap();
+        connections.extend((0..count).map(|_| open(site, SocketAddr::new(family.vip(), 80), &listener)));
+    }
+    connections
+}
+
+/// A figure of the cluster's usage, over all services.
+fn usage(site: &NatSite, figure: &str) -> u64 {
+    let services = site.ask(1, "/v1/services?wait=true");
+    services["services"].as_array().unwrap().iter().filter_map(|one| one["usage"][figure].as_u64()).sum()
+}
+
+#[test]
+fn drain_waits_for_half_closed_and_dormant_connections() {
+    let mut site = NatSite::new();
+    let connections = connections(&mut site, "linger = \"1s\"\nidle_timeout = \"4s\"", 2);
+    for [client, _] in connections.iter().step_by(2) {
+        client.shutdown(Shutdown::Write).unwrap();
+    }
+    // The clients' firewall drops the probes, so only the servers can show that the connections are open.
+    nft(
+        &site.network.client,
+        "table inet t { chain c { type filter hook input priority 0; tcp flags & syn == syn drop; }; }",
+    );
+    until("all connections are dormant", || usage(&site, "dormant") == 4);
+    let pruned = apply(&site, &services(81, "", |family| vec![(family.far(), PORT).into()]));
+    let refusal = String::from_utf8_lossy(&pruned.stderr);
+    assert!(!pruned.status.success() && refusal.contains("2 open connections (2 dormant)"), "{refusal}");
+
+    for family in FAMILIES {
+        let server = family.near().to_string();
+        let drain = site.phalanx(1, &["drain", &server, "--force", "--wait", "--timeout", "6s"]);
+        let progress = String::from_utf8_lossy(&drain.stderr);
+        assert!(
+            !drain.status.success() && progress.contains("1 active, 1 closing (1 half-closed)"),
+            "{progress}"
+        );
+    }
+    for [mut client, mut server] in connections {
+        server.write_all(b"late").unwrap();
+        drop(server);
+        let mut reply = String::new();
+        client.read_to_string(&mut reply).unwrap();
+        assert_eq!(reply, "late");
+    }
+    for family in FAMILIES {
+        site.run_ok(1, &["drain", &family.near().to_string(), "--force", "--wait", "--timeout", "20s"]);
+    }
+}

@@ -54,6 +54,7 @@ mod source_nat;
 mod source_usage;
 mod stale_records;
 mod stalled_handshakes;
+mod stranded_flows;
 mod superseded_events;
 mod table_shortage;
 mod terminated_backends;
@@ -89,6 +90,7 @@ pub use source_nat::server_probes::ServerProbeCounters;
 pub use source_nat::syn_retries::RetryCounters;
 pub use source_usage::SourceUsage;
 pub use stale_records::mark_all_stale;
+use stranded_flows::StrandedFlows;
 use table_shortage::TableShortage;
 use transfer_offers::Offers;
 pub use unconfirmed_flows::Recoveries;
@@ -274,6 +276,7 @@ pub struct Control {
     scans: Scans,
     ended: EndedFlows,
     shortage: TableShortage,
+    stranded: StrandedFlows,
     young: YoungFlows,
     guesses: LastingGuesses,
     completed: CompletedHandshakes,
@@ -336,6 +339,7 @@ impl Control {
             scans: Scans::default(),
             ended: EndedFlows::default(),
             shortage: TableShortage::default(),
+            stranded: StrandedFlows::default(),
             young: YoungFlows::default(),
             guesses: LastingGuesses::default(),
             completed: CompletedHandshakes::default(),

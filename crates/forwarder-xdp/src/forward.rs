@@ -222,6 +222,7 @@ impl Forwarder for XdpForwarder {
         let before = events.len();
         self.find_expired(events);
         self.scan_sources();
+        self.update_room();
         lock(&self.filter_builder).poll(&self.maps, self.cpus);
         let names = read(&self.names);
         let mut reader = lock(&self.events);
@@ -339,7 +340,7 @@ impl Forwarder for XdpForwarder {
         }
         let syns = self.maps.cpu_syns.per_cpu(self.cpus).unwrap_or_default();
         counters.syns_unrecorded += syns.iter().map(|cpu| cpu.unrecorded).sum::<u64>();
-        counters.table_full += self.table_full.load(Ordering::Relaxed);
+        counters.table_full += self.table_full.load(Ordering::Relaxed) + self.refused_syns();
         counters.events_lost += lock(&self.events).lost();
         let half_open_table = self.count(Kind::HalfOpen);
         let [ipv4, ipv6] = self.maps.flow_counts();

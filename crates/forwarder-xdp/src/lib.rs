@@ -53,6 +53,7 @@ mod programs;
 mod punted_packets;
 mod receive_offloads;
 mod reinject;
+mod room;
 mod running;
 mod sender;
 mod slot_preparation;
@@ -168,6 +169,7 @@ pub struct XdpForwarder {
     events: Mutex<Events>,
     echoes: Mutex<Vec<u64>>,
     scan: Mutex<Scan>,
+    room: Mutex<room::Room>,
     source_scan: Mutex<source_index::SourceScan>,
     limits: TableLimits,
     cpus: usize,
@@ -387,6 +389,7 @@ impl XdpForwarder {
             events: Mutex::new(Events::new(events)),
             echoes: Mutex::default(),
             scan: Mutex::default(),
+            room: Mutex::default(),
             source_scan: Mutex::default(),
             limits: config.limits,
             cpus: aya::util::nr_cpus().map_err(|(_, error)| StartError::system("count CPUs", error))?,

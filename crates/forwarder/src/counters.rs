@@ -11,7 +11,7 @@ pub enum Drop {
     /// The packet is for a VIP, but no service has its port and protocol. Or it is for a source address, and no connection has
     /// its port.
     NoService = 0,
-    /// The service has no backends, or all are drained or have weight 0. Or source NAT has no free source.
+    /// The service has no backends, or all are drained or have weight 0. Or source NAT has no free source, or no room in the flow table.
     /// Or the connection has no record, and a suspected member may have chosen its backend.
     /// Or a database's new connections wait for one writer.
     NoBackend,

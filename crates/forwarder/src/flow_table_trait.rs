@@ -152,6 +152,8 @@ pub trait FlowTable: Send + Sync {
     }
 
     /// The records of the half-open flows. The cost does not depend on the number of other flows.
+    ///
+    /// With source NAT, they include the flows in other states that have found no room in the main flow table.
     fn half_open(&self) -> Vec<Record>;
 
     /// The records of the [young](phalanx_flow::FlowFlags::YOUNG) flows, at the same cost as [`Self::half_open`].

@@ -48,8 +48,8 @@ impl TableFullMonitor {
             return self.reporter.report(now, None);
         }
         let detail = format!(
-            "this member's flow table is full{}: idle connections can break, and new ones get no backup, so they can break in a \
-             failover, a restart or a pause in their traffic; raise forwarder.max_flows and restart",
+            "this member's flow table is full{}: idle connections can break, and new ones get no backup, or with source NAT \
+             cannot open; raise forwarder.max_flows and restart",
             mostly_of(largest())
         );
         let full = condition!(Code::FlowTableFull, Severity::Warning, "flow table full", detail);

@@ -34,6 +34,7 @@ mod connection_log;
 mod dormant_flows;
 mod failed_backends;
 mod final_reset;
+mod full_table;
 mod half_closed;
 mod handover;
 mod held_sources;

@@ -76,7 +76,7 @@ impl HandOff {
 pub enum DropReason {
     /// The destination is a VIP, but no service has this port and protocol.
     NoService = 0,
-    /// The service has no backend, or the backend has no free source in the flow's row.
+    /// The service has no backend, or source NAT has no free source in the flow's row or no room for its record.
     NoBackend = 1,
     /// The destination is a VIP, but the protocol is not load-balanced.
     Protocol = 2,

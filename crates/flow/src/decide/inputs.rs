@@ -220,6 +220,9 @@ pub trait SourceTables: Tables {
     /// Reads the key that the source index has for `claim.source`, and that key's entry in the flow table. Returns false if
     /// either is missing.
     fn read_claim(&self, claim: &mut Claim) -> bool;
+    /// Whether the flow table will have room for this flow's record, once its handshake and the other pending ones have
+    /// completed. If not, the forwarder counts the flow as refused.
+    fn take_room(&self, key: &FlowKey) -> bool;
 }
 
 /// Whether a report to the owner is due (rule 12): a quarter of the flow's timeout has passed since the last one.

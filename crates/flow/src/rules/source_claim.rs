@@ -46,6 +46,13 @@ pub fn claim_source<T: SourceTables>(
     }
     // A connection from before the service changed to source NAT has no source.
     let Some(backend) = tables.snat_backend(decision.entry.backend) else { return false };
+    // A connection cannot outlive its record, so both holders must have room for it. A reused tuple has its room already.
+    let own = &context.records.own;
+    let has_room = own.source == Source::FlowTable && own.entry.flow_state() != FlowState::HalfOpen;
+    if env.is_syn() && !has_room && !tables.take_room(&decision.key) {
+        drop_syn(decision, DropReason::NoBackend);
+        return false;
+    }
     claim.source = SourceKey::new(backend, env.row_number(0) as u16, decision.source);
     if context.step == Step::Begin {
         if !allocate(context, claim, decision, tables) {
@@ -87,7 +94,7 @@ fn keeps_source(holder: &FlowEntry, rival: &FlowEntry, is_syn: bool) -> bool {
 
 /// Drops the SYN, and records nothing.
 #[inline(always)]
-const fn drop_syn(decision: &mut Decision, reason: DropReason) {
+pub const fn drop_syn(decision: &mut Decision, reason: DropReason) {
     decision.action = Action::Keep;
     decision.event = None;
     decision.refuse(reason);

@@ -5,9 +5,9 @@ use core::arch::asm;
 
 use phalanx_flow::{FlowEntry, FlowKey};
 
-use crate::abi::{Key4, written};
+use crate::abi::{Key4, room, written};
 use crate::flow_keys::{Aligned, in_map};
-use crate::maps::{CACHE, FLOWS4, FLOWS6, WRITTEN};
+use crate::maps::{CACHE, FLOWS4, FLOWS6, ROOM, WRITTEN};
 use crate::tuple_filter;
 
 /// `BPF_ANY`: insert or overwrite.
@@ -87,6 +87,27 @@ fn count_growth(key: &FlowKey, by: i64) {
         add(written::GROWTH4, by.cast_unsigned());
     } else {
         add(written::GROWTH6, by.cast_unsigned());
+    }
+}
+
+/// Counts a SYN against the room that the daemon has found in the key's table. Returns false if that is used up.
+#[inline(always)]
+pub(crate) fn take_room(key: &FlowKey) -> bool {
+    let family = u32::from(key.family != 4);
+    let (Some(admitted), Some(&limit), Some(refused)) = (
+        ROOM.get_ptr_mut(room::ADMITTED | family),
+        ROOM.get(room::LIMIT | family),
+        ROOM.get_ptr_mut(room::REFUSED),
+    ) else {
+        return true;
+    };
+    // SAFETY: the pointers come from map lookups, which the verifier checks.
+    unsafe {
+        // The subtraction turns "no limit" into the largest one.
+        let has_room = admitted.read_volatile() < limit.wrapping_sub(1);
+        let count = if has_room { admitted } else { refused };
+        asm!("{0} = atomic_fetch_add((u64 *)({1} + 0), {0})", inout(reg) 1_u64 => _, in(reg) count, options(nostack));
+        has_room
     }
 }
 

@@ -152,6 +152,9 @@ pub(crate) static FRAGMENTS: LruHashMap<FlowKey, Ports> = LruHashMap::with_max_e
 /// The ring buffer of flow events for the daemon ([`crate::abi::RawEvent`]).
 #[map]
 pub(crate) static EVENTS: RingBuf = RingBuf::with_byte_size(1 << 22, 0);
+/// The room in the flow tables for SYNs with source NAT. Not pinned.
+#[map]
+pub(crate) static ROOM: Array<u64> = Array::with_max_entries(crate::abi::room::ENTRIES, 0);
 /// The kinds of event that the daemon waits for, as a bit for each number. Not pinned.
 #[map]
 pub(crate) static WAKE_ON: Array<u32> = Array::with_max_entries(1, 0);

@@ -76,6 +76,18 @@ pub mod written {
     pub const GROWTH6: usize = 5;
 }
 
+/// Indexes into `ROOM`, by which the daemon limits the SYNs with source NAT. Add 1 to the first two for IPv6.
+pub mod room {
+    /// The SYNs that the program has admitted.
+    pub const ADMITTED: u32 = 0;
+    /// One more than the highest value that `ADMITTED` may reach, or 0 for no limit.
+    pub const LIMIT: u32 = 2;
+    /// The SYNs that the program has dropped at the limit.
+    pub const REFUSED: u32 = 4;
+    /// The number of entries.
+    pub const ENTRIES: u32 = 5;
+}
+
 /// The program's drop reasons. The loader asserts that they match `phalanx_forwarder::Drop`.
 pub mod drops {
     /// The packet is malformed.

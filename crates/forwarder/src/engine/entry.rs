@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 use std::time::Duration;
 
 use phalanx_flow::entry::{long_ago, low};
+use phalanx_flow::source_nat::number_of;
 use phalanx_flow::{
     BackendId, BackendIndex, FlowEntry, FlowFlags, FlowKey, FlowState, Method, Record, Version,
 };
@@ -16,6 +17,20 @@ const ORPHAN_LIFE: Duration = Duration::from_secs(60);
 
 /// The longest delay allowed for a report that a flow is still active.
 const LATE_REPORT: Duration = Duration::from_secs(1);
+
+/// A handshake counts as pending for this long after its SYN, which allows for one retransmission. If abandoned ones counted
+/// until they expire, a slow SYN flood would close a table whose other records could be evicted.
+pub const PENDING_FOR_MS: u64 = 3_000;
+
+/// Whether an entry of the half-open table has source NAT, and is about to need room in the main flow table.
+pub fn awaits_room(entry: &FlowEntry, now_ms: u64) -> bool {
+    number_of(entry.created_at) != 0
+        && match entry.flow_state() {
+            FlowState::HalfOpen => now_ms.saturating_sub(entry.last_seen_ms) < PENDING_FOR_MS,
+            FlowState::Established | FlowState::Closing => true,
+            FlowState::Reset => false,
+        }
+}
 
 /// Converts a record to a flow table entry. `backend` is the index of the record's backend.
 pub fn entry_of(record: &Record, backend: BackendIndex, now_ms: u64) -> FlowEntry {

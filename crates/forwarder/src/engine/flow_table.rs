@@ -11,6 +11,7 @@ use hashbrown::hash_table::Entry;
 use lru::LruCache;
 use phalanx_flow::{FlowEntry, FlowKey, FlowState};
 
+use super::entry::awaits_room;
 use super::huge_pages::Pages;
 use crate::eviction_threshold;
 
@@ -196,6 +197,13 @@ impl Shard {
         }
         self.flows.insert_unique(hash, (key, hash, entry), |slot| slot.1);
         Put::Done
+    }
+
+    /// Whether this shard has room for the flow `key`, besides the other flows that [await room](awaits_room).
+    pub(crate) fn has_room(&self, key: &FlowKey, now_ms: u64) -> bool {
+        let free = self.max_flows.saturating_sub(self.flows.len());
+        let pending = self.half_open().filter(|(other, entry)| *other != key && awaits_room(entry, now_ms));
+        self.half_open.len() < free || pending.take(free).count() < free
     }
 
     /// Overwrites the entry that was read under the same lock.

@@ -287,6 +287,14 @@ impl SourceTables for View<'_, '_> {
         self.plan().backend(backend)?.id.snat_endpoint()
     }
 
+    fn take_room(&self, key: &FlowKey) -> bool {
+        let has_room = self.with_shard(|shard, _| shard.has_room(key, self.batch.now_ms));
+        if !has_room {
+            self.batch.engine.counters.table_full.fetch_add(1, Ordering::Relaxed);
+        }
+        has_room
+    }
+
     fn read_claim(&self, claim: &mut Claim) -> bool {
         // The other flow may be in any shard, and a thread never locks two.
         self.shard.take();
@@ -509,10 +517,13 @@ impl Engine {
                 Action::Update => {
                     let put = shard.update(decision.hash, decision.key, decision.entry);
                     if put == Put::Full {
-                        // The flow stays half-open and is kept alive in that state. There is no change to report.
-                        lost = true;
-                        if let Some(entry) = shard.get_mut(decision.hash, &decision.key) {
-                            entry.last_seen_ms = decision.entry.last_seen_ms;
+                        // The flow stays in the half-open table. With source NAT its record changes there, until the
+                        // daemon can move it. Any other flow stays half-open, so there is no change to report.
+                        lost = !decision.has_source;
+                        match shard.get_mut(decision.hash, &decision.key) {
+                            Some(entry) if decision.has_source => *entry = decision.entry,
+                            Some(entry) => entry.last_seen_ms = decision.entry.last_seen_ms,
+                            None => {}
                         }
                     }
                     put

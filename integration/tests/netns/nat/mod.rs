@@ -33,6 +33,7 @@ struct NatSite {
     daemons: Daemons,
     /// The subnet on which the members talk to each other.
     cluster_subnet: u8,
+    max_flows: usize,
     _servers: Vec<Server>,
     network: Network,
 }
@@ -70,6 +71,7 @@ impl NatSite {
                 SiteDirectory::temporary().with_pins(),
             ),
             cluster_subnet: 1,
+            max_flows: 4096,
             _servers: backends.map(|(netns, address)| start_server(netns, address)).collect(),
             network,
         }
@@ -81,9 +83,10 @@ impl NatSite {
         let text = format!(
             "[member]\nid = {id}\naddress = \"{address}\"\nseeds = [\"{one}\", \"{two}\"]\n{member_lines}\n\
              [cluster]\nname = \"nat\"\nkey_file = \"cluster.key\"\nhash_seed = \"{HASH_SEED}\"\n\
-             [forwarder]\nkind = \"{}\"\ninterfaces = [\"eth0\", \"eth1\"]\nmax_flows = 4096\npin_dir = \"{}\"\n\
+             [forwarder]\nkind = \"{}\"\ninterfaces = [\"eth0\", \"eth1\"]\nmax_flows = {}\npin_dir = \"{}\"\n\
              [admin]\nlisten = \"{}\"\n{services}",
             forwarder().as_str(),
+            self.max_flows,
             self.directory.pin_dir(id).display(),
             metrics::ADMIN,
         );

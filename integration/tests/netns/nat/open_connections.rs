@@ -3,13 +3,14 @@
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::process::Output;
+use std::time::Duration;
 
-use phalanx_integration::network::FAMILIES;
-use phalanx_integration::{nft, until};
+use phalanx_integration::network::{FAMILIES, Family};
+use phalanx_integration::{SOON, nft, until};
 
-use super::NatSite;
 use super::source_nat::ANSWER_ARP;
 use super::source_nat_servers::{PORT, open, services};
+use super::{MEMBERS, NatSite};
 
 /// Makes `services` the catalog's only ones.
 fn apply(site: &NatSite, services: &str) -> Output {
@@ -74,4 +75,47 @@ fn drain_waits_for_half_closed_and_dormant_connections() {
     for family in FAMILIES {
         site.run_ok(1, &["drain", &family.near().to_string(), "--force", "--wait", "--timeout", "20s"]);
     }
+}
+
+#[test]
+fn full_table_admits_only_connections_that_get_a_record() {
+    /// Together they take longer than a handshake counts as pending.
+    const TIMEOUTS: usize = 10;
+    const TIMEOUT: Duration = Duration::from_millis(400);
+    let mut site = NatSite::new();
+    site.max_flows = 1024;
+    let service = |port: u16| services(port, "", |family| vec![(family.near(), PORT + port).into()]);
+    site.start(ANSWER_ARP, &(service(80) + &service(81)));
+    let vip = |port| SocketAddr::new(Family::V4.vip(), port);
+    let listen = |port| site.network.near.listen((Family::V4.near(), PORT + port).into(), 4096).unwrap();
+    let (busy_server, _other_server) = (listen(80), listen(81));
+    let client = &site.network.client;
+    let records = || MEMBERS.map(|id| site.metric(id, "phalanx_flow_table_used_records", "") as usize);
+
+    // This connection's handshake completes only when the table is full.
+    nft(
+        client,
+        "table inet t { chain c { type filter hook output priority 0; tcp dport 81 tcp flags & syn == 0 drop; }; }",
+    );
+    let mut slow = client.connect(vip(81), SOON).unwrap();
+    // The server accepts none of these, so they stay half-closed.
+    let (mut opened, mut timeouts) = (0, 0);
+    while timeouts < TIMEOUTS {
+        match client.enter(|| TcpStream::connect_timeout(&vip(80), TIMEOUT)).unwrap() {
+            Ok(_) => opened += 1,
+            Err(_) => timeouts += 1,
+        }
+        assert!(opened < 2 * site.max_flows, "no SYN is dropped");
+    }
+    assert!(opened > site.max_flows / 2, "{opened}");
+    until("both members have a record of each connection", || records() == [opened; 2]);
+    until("the members report the shortage", || {
+        site.ask(1, "/v1/problems").to_string().contains("flow_table_full")
+    });
+
+    nft(client, "delete table inet t");
+    slow.write_all(b"once").unwrap();
+    until("the slow connection is active", || usage(&site, "active") == 1);
+    drop(busy_server);
+    until("only the slow connection has a record", || records() == [1; 2]);
 }

@@ -2,13 +2,13 @@
 
 use core::hint::black_box;
 
-use phalanx_flow::decide::{SourceTables, Tables as _};
+use phalanx_flow::decide::{DropReason, SourceTables, Tables as _};
 use phalanx_flow::encap::{EncapError, check_mtu_and_ttl};
 use phalanx_flow::nat::{self, Checksum, Endpoint, Side};
-use phalanx_flow::packet::{Packet, tcp_flags};
-use phalanx_flow::rules::{claim_source, gather_reply, resolve_reply};
+use phalanx_flow::packet::{Packet, PacketKind, tcp_flags};
+use phalanx_flow::rules::{claim_source, drop_syn, gather_reply, resolve_reply};
 use phalanx_flow::source_nat::{Claim, SYN_COPY_BYTES, SourcePool};
-use phalanx_flow::{BackendIndex, Method};
+use phalanx_flow::{BackendIndex, FlowKey, Method};
 
 use super::decide::finish;
 use super::nat_reply::{egress, find_route, punt, send};
@@ -37,6 +37,10 @@ pub(super) fn claim_stage<H: Hook>(ctx: &H) -> u32 {
         && SOURCE_INDEX.insert(&work.claim.source, &work.decision.key, flow_tables::ANY).is_err()
     {
         counters.table_full = counters.table_full.wrapping_add(1);
+        // This member could translate no reply, so the connection would depend on the other holder.
+        if matches!(work.packet.kind, PacketKind::TcpSyn) {
+            drop_syn(&mut work.decision, DropReason::NoBackend);
+        }
     }
     // The barrier lets the verifier merge the paths through the claim.
     let work = black_box(work);
@@ -165,6 +169,11 @@ impl SourceTables for View<'_, false> {
     fn snat_backend(&self, index: BackendIndex) -> Option<Endpoint> {
         let backend = backend(self.plan, index).filter(|backend| backend.method == Method::Snat as u8)?;
         Some(Endpoint { address: read(&backend.address), port: backend.port_be })
+    }
+
+    #[inline(always)]
+    fn take_room(&self, key: &FlowKey) -> bool {
+        flow_tables::take_room(key)
     }
 
     /// Unlike [`flow`](phalanx_flow::decide::Tables::flow), this leaves the lookup results of the packet's own flow alone.

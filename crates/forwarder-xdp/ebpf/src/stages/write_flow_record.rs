@@ -66,6 +66,7 @@ fn record(counters: &mut CpuCounters, header: &Header, work: &Work) {
         let _ = CACHE.remove(&decision.key);
     }
     let (mut full, mut promoted) = (false, false);
+    let mut is_for_half_open_table = false;
     match decision.action {
         Action::Keep => {}
         // The record comes from another member.
@@ -79,11 +80,11 @@ fn record(counters: &mut CpuCounters, header: &Header, work: &Work) {
             if matches!(work.lookups.found_in.get(), FoundIn::Flows | FoundIn::Cache) {
                 flow_tables::remove(&decision.key);
             }
-            full = !half_open_table::put(counters, header, &decision.key, &decision.entry);
+            is_for_half_open_table = true;
         }
         Action::Update if decision.entry.is_young() => {}
-        // The flow is no longer half-open. If the flow table is full, it stays in the half-open table and no event is
-        // sent.
+        // The flow is no longer half-open. If the flow table is full, it stays in the half-open table. With source NAT its
+        // record changes there, until the daemon can move it. Any other flow stays half-open, and no event is sent.
         Action::Update
             if matches!(work.lookups.found_in.get(), FoundIn::HalfOpen)
                 && decision.entry.state != FlowState::HalfOpen as u8 =>
@@ -92,6 +93,8 @@ fn record(counters: &mut CpuCounters, header: &Header, work: &Work) {
             full = !promoted;
             if full {
                 update(header, decision, FoundIn::HalfOpen);
+                is_for_half_open_table =
+                    decision.has_source && decision.event == Some(FlowEventKind::Changed);
             }
         }
         Action::Update => update(header, decision, work.lookups.found_in.get()),
@@ -102,8 +105,13 @@ fn record(counters: &mut CpuCounters, header: &Header, work: &Work) {
     if promoted {
         half_open_table::remove(counters, header, &decision.key);
     }
-    if full {
-        counters.table_full = counters.table_full.wrapping_add(1);
+    let is_lost = if is_for_half_open_table {
+        !half_open_table::put(counters, header, &decision.key, &decision.entry)
+    } else {
+        full
+    };
+    counters.table_full = counters.table_full.wrapping_add((full || is_lost).into());
+    if is_lost {
         return;
     }
     if let Some(kind) = decision.event {

@@ -132,7 +132,10 @@ impl FlowCounter {
                 .index
                 .update(changed, |key: &FlowKey| forwarder.get(key).map(|record| (record, group(&record))));
             let mut counts = indexed.index.counts();
-            for record in forwarder.half_open().iter().chain(&forwarder.young()) {
+            // The index has the records that wait in the half-open table for room.
+            let mut half_open = forwarder.half_open();
+            half_open.retain(|record| record.state == phalanx_flow::FlowState::HalfOpen);
+            for record in half_open.iter().chain(&forwarder.young()) {
                 counts.add(group(record));
             }
             self.indexed = Some(indexed);

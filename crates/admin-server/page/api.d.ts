@@ -464,7 +464,7 @@ export interface Usage {
   half_open: number;
   /** TCP connections that the client has closed or reset, and whose records linger. */
   closing: number;
-  /** Those of the closing connections that carried a packet in the last 2 s, such as a download that continues after the client's FIN. */
+  /** Those of the closing connections that carried a packet in the last 2 s, such as a download that continues after the client's FIN. With source NAT, also the silent ones whose server has not finished. */
   finishing: number;
   /** TCP connections that have been silent for longer than `idle_timeout`. No other figure includes them. */
   dormant: number;

@@ -419,6 +419,7 @@ fn record(number: u32, backend: BackendId) -> Record {
         state: FlowState::Established,
         flags: FlowFlags(FlowFlags::PROTECTED),
         idle_ms: 0,
+        block: 0,
     }
 }
 

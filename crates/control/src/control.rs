@@ -562,6 +562,7 @@ impl Control {
         {
             self.install();
         }
+        self.update_reply_check();
         self.apply_pins(now);
         let slots =
             view.members.iter().map(|member| (member.id, self.planner.rows.slot_of(member.id))).collect();

@@ -1,6 +1,7 @@
 //! The flow table's entry, and the state machine of a flow.
 
 use crate::packet::{Packet, PacketKind, tcp_flags};
+use crate::position::Position;
 use crate::source_nat::{awaits_answer, number_of};
 use crate::{BackendIndex, MemberId};
 
@@ -147,9 +148,12 @@ pub struct FlowEntry {
     /// In the flow table: the member that hands the flow off. With source NAT it may instead hold the
     /// [SYN's sequence number](Self::has_syn_sequence), or the [server's FIN](Self::has_server_fin).
     pub requester: MemberId,
+    /// With source NAT, the connection's sequence numbers.
+    pub position: Position,
 }
 
-const _: () = assert!(size_of::<FlowEntry>() == 40);
+// With an IPv4 key, an element of the kernel's hash map still takes 128 bytes.
+const _: () = assert!(size_of::<FlowEntry>() == 56);
 
 impl FlowEntry {
     /// The flow's state. An invalid number reads as half-open.
@@ -221,6 +225,7 @@ pub(crate) const NO_ENTRY: FlowEntry = FlowEntry {
     flags: FlowFlags(0),
     token: 0,
     requester: MemberId(0),
+    position: Position::UNKNOWN,
 };
 
 /// The entry of a new flow.

@@ -24,6 +24,9 @@ pub struct Record {
     pub flags: FlowFlags,
     /// The milliseconds since the record's sender last saw a packet of the flow.
     pub idle_ms: u32,
+    /// With source NAT, the [block](crate::position::Position::block) that the server has acknowledged last. It changes
+    /// without a new version.
+    pub block: u16,
 }
 
 impl Record {

@@ -64,16 +64,28 @@ pub enum FlowEventKind {
     ServerGone = 12,
     /// With source NAT, the server of a dormant or half-closed connection has answered as a living socket does.
     ServerAlive = 13,
+    /// With source NAT, a reply was dropped because it fits the record of no living holder.
+    Misfit = 14,
+    /// With source NAT, a reply has moved the record's block without passing the other holder.
+    StepSkipped = 15,
+    /// With source NAT, a RST in the client's name was forwarded, but is too far from the record's block to end it.
+    StrayReset = 16,
 }
 
 impl FlowEventKind {
-    /// Whether the event reports a server's reply, and no change of the record. Only the acting owner raises these,
-    /// except for [`Self::ServerGone`] and [`Self::ServerAlive`].
+    /// Whether the event reports a segment of a flow with source NAT, and no new version of its record.
     #[inline(always)]
     pub const fn is_about_reply(self) -> bool {
         matches!(
             self,
-            Self::Refused | Self::Occupied | Self::ServerReset | Self::ServerGone | Self::ServerAlive
+            Self::Refused
+                | Self::Occupied
+                | Self::ServerReset
+                | Self::ServerGone
+                | Self::ServerAlive
+                | Self::Misfit
+                | Self::StepSkipped
+                | Self::StrayReset
         )
     }
 

@@ -47,6 +47,7 @@ pub mod member;
 pub mod microflow_cache;
 pub mod nat;
 pub mod packet;
+pub mod position;
 #[cfg(feature = "alloc")]
 mod rendezvous_ranking;
 pub mod row;

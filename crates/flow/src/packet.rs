@@ -95,7 +95,7 @@ pub struct Packet {
     pub kind: PacketKind,
     /// The part of the IP datagram that the packet carries.
     pub fragment: Fragment,
-    /// The TCP sequence number, or that of the quoted segment if [`Self::is_rejection`]. Otherwise 0.
+    /// The TCP sequence number, or that of the segment which an ICMP error quotes. Otherwise 0.
     pub tcp_sequence: u32,
     /// The TCP acknowledgment number, or 0 for other protocols. Valid only with [`tcp_flags::ACK`].
     pub tcp_acknowledgment: u32,

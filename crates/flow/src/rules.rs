@@ -13,6 +13,7 @@
 //! | apply | `apply_rule` | the verdict and the table change, in the [`Decision`] |
 //! | complete | `hand_off` | the header of an outgoing hand-off, in the [`Decision`] |
 //! | mark | `young_flows` | whether the record stays in the forwarder, in the [`Decision`] |
+//! | note | `client_segments` | with source NAT, the segment's sequence numbers, in the [`Decision`] |
 //!
 //! With source NAT, the forwarder then calls `source_claim` for a record that it stores, or `source_reply` for a reply.
 
@@ -32,6 +33,7 @@ use crate::packet::Packet;
 
 mod apply_rule;
 mod classify_packet;
+mod client_segments;
 mod cross_site_hops;
 mod fragments;
 mod hand_off;
@@ -110,6 +112,7 @@ pub fn resolve<T: Tables>(
     pipeline.verifier_barrier().apply_step();
     pipeline.verifier_barrier().complete_hand_off();
     pipeline.verifier_barrier().mark_young_flow();
+    pipeline.verifier_barrier().note_segment();
 }
 
 /// Everything that the stages read and write for one packet.
@@ -181,5 +184,10 @@ impl<T: Tables> Pipeline<'_, T> {
     #[inline(always)]
     fn mark_young_flow(&mut self) {
         young_flows::mark(self.context, self.decision, self.tables);
+    }
+
+    #[inline(always)]
+    fn note_segment(&mut self) {
+        Resolution::new(self.context, self.packet, self.arrival, self.tables).note_segment(self.decision);
     }
 }

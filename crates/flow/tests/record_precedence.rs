@@ -28,6 +28,7 @@ fn record(
         state,
         flags: FlowFlags(if recovered { FlowFlags::RECOVERED } else { 0 }),
         idle_ms: 0,
+        block: 0,
     }
 }
 

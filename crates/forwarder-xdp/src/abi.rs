@@ -26,7 +26,7 @@ pub use programs::*;
 pub use punted_packets::*;
 
 /// The version of these layouts.
-pub const VERSION: u32 = 7;
+pub const VERSION: u32 = 8;
 
 /// The number of forwarding plans in the maps: the active one, and the one being written.
 pub const PLANS: u32 = 2;
@@ -68,6 +68,8 @@ pub const HAS_NAT_REPLIES: u8 = 8;
 pub const HAS_BLOCKS: u8 = 16;
 /// A bit of [`Header::flags`]: the forwarding plan has source addresses, whose packets may be replies.
 pub const HAS_SOURCE_POOLS: u8 = 32;
+/// A bit of [`Header::flags`]: records with source NAT keep a block, which their replies must fit.
+pub const CHECKS_REPLIES: u8 = 64;
 /// A bit of [`Header::flags`]: the handover has no records left to deliver.
 pub const SETTLED: u8 = 128;
 /// A value of `SYNS`: an IP packet, followed by arbitrary bytes.

@@ -86,6 +86,9 @@ pub(crate) fn kind_of(number: u8) -> Option<FlowEventKind> {
         FlowEventKind::ServerReset,
         FlowEventKind::ServerGone,
         FlowEventKind::ServerAlive,
+        FlowEventKind::Misfit,
+        FlowEventKind::StepSkipped,
+        FlowEventKind::StrayReset,
     ]
     .into_iter()
     .find(|kind| *kind as u8 == number)

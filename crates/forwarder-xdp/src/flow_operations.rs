@@ -50,6 +50,7 @@ impl XdpForwarder {
                 entry.last_passed_ms = current.last_passed_ms;
             }
             entry.keep_server_fin(current);
+            entry.keep_position(current);
         }
         let is_outdated = known.as_ref().is_some_and(|(current, _)| invalidates_microflow(current, &entry));
         let was_cached = self.maps.delete(Kind::Cached, &record.key);
@@ -204,6 +205,12 @@ impl FlowTable for XdpForwarder {
             .map(|key| Change { update: u32::from(stale), ..Change::new(change::STALE, key) })
             .collect();
         self.maps.apply.make(&changes);
+    }
+
+    fn forget_blocks(&self, keys: &[FlowKey]) {
+        self.maps
+            .apply
+            .make(&keys.iter().map(|key| Change::new(change::FORGET_BLOCK, key)).collect::<Vec<_>>());
     }
 
     fn touch(&self, flows: &[(FlowKey, u32)]) {

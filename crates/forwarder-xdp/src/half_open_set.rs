@@ -17,12 +17,12 @@ pub struct HalfOpenFlow {
     pub entry: FlowEntry,
 }
 
-const _: () = assert!(size_of::<HalfOpenFlow>() == 80);
+const _: () = assert!(size_of::<HalfOpenFlow>() == 96);
 
 /// The half-open flows whose hashes select one set. All zeros is an empty set.
 ///
-/// Only the XDP program writes to a set. It holds the lock to do so, except when it updates a flow's timestamps or
-/// stale flag.
+/// Only the XDP program writes to a set. It holds the lock to do so, except when it updates a flow's timestamps,
+/// stale flag or sequence numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct HalfOpenSet {
@@ -43,8 +43,8 @@ pub struct HalfOpenSet {
     pub flows: [HalfOpenFlow; SET_FLOWS],
 }
 
-// A set has eleven cache lines. A lookup reads only the first one to rule out the other flows.
-const _: () = assert!(size_of::<HalfOpenSet>() == 11 * 64);
+// A set has thirteen cache lines. A lookup reads only the first one to rule out the other flows.
+const _: () = assert!(size_of::<HalfOpenSet>() == 13 * 64);
 const _: () = assert!(core::mem::offset_of!(HalfOpenSet, flows) == 64);
 
 /// Returns the set for a hash, out of `sets`. It uses other bits than those that select the owner and the backend,

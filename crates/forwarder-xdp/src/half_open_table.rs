@@ -79,7 +79,7 @@ impl HalfOpen {
 
     /// Loads both cache lines of the flow at one position of a set.
     fn preload(set: *mut HalfOpenSet, position: usize) {
-        for word in [0, 9] {
+        for word in [0, 11] {
             // SAFETY: as in `read`.
             let word = unsafe {
                 AtomicU64::from_ptr(
@@ -93,7 +93,7 @@ impl HalfOpen {
     /// Reads the flow at one position of a set. The read is consistent if its sequence number is the same before and
     /// after.
     fn read(&self, set: *mut HalfOpenSet, position: usize) -> Option<HalfOpenFlow> {
-        const { assert!(size_of::<HalfOpenFlow>() == 80 && align_of::<HalfOpenFlow>() == 8) };
+        const { assert!(size_of::<HalfOpenFlow>() == 96 && align_of::<HalfOpenFlow>() == 8) };
         // SAFETY: both pointers are within the set, which the program writes word by word. Relaxed atomic loads are
         // allowed on read-only memory.
         let (number, words) = unsafe {
@@ -106,15 +106,15 @@ impl HalfOpen {
                 return None;
             }
             fence(Ordering::Acquire);
-            // SAFETY: the ten words are aligned and within the set, and relaxed loads are allowed on read-only memory.
-            let read: [u64; 10] = std::array::from_fn(|word| unsafe {
+            // SAFETY: the twelve words are aligned and within the set, and relaxed loads are allowed on read-only memory.
+            let read: [u64; 12] = std::array::from_fn(|word| unsafe {
                 AtomicU64::from_ptr(words.add(word)).load(Ordering::Relaxed)
             });
             fence(Ordering::Acquire);
             if number.load(Ordering::Relaxed) == before {
                 // SAFETY: `HalfOpenFlow` has the same size, and consists of integers that are valid for any bit
                 // pattern.
-                return Some(unsafe { std::mem::transmute::<[u64; 10], HalfOpenFlow>(read) });
+                return Some(unsafe { std::mem::transmute::<[u64; 12], HalfOpenFlow>(read) });
             }
         }
         None

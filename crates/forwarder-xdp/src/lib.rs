@@ -49,6 +49,7 @@ mod pick_lists;
 mod pins;
 mod port_ranges;
 mod prefixes;
+mod previous_layout;
 mod programs;
 mod punted_packets;
 mod receive_offloads;
@@ -117,6 +118,7 @@ const _: () = assert!(
         && drops::NO_SERVICE == Reason::NoService as usize
         && drops::NOT_JOINED == Reason::NotJoined as usize
         && drops::SOURCE_NOT_ALLOWED == Reason::SourceNotAllowed as usize
+        && drops::FOREIGN_REPLY == Reason::ForeignReply as usize
         // The program takes these numbers from `flow`.
         && DropReason::NoService as usize == Reason::NoService as usize
         && DropReason::NoBackend as usize == Reason::NoBackend as usize
@@ -326,7 +328,16 @@ impl XdpForwarder {
             source,
         })?;
         let has_adopted_maps = loaded.adopted;
+        let mut previous = loaded.previous.take().filter(|_| adopted.is_some());
+        if let Some(previous) = &mut previous {
+            previous
+                .copy_to(&maps)
+                .map_err(|error| StartError::system("import the pinned flows of 0.9", error))?;
+        }
         let mut attached = running::attach(config, port, loaded, loader)?;
+        if let Some(Err(error)) = previous.map(|mut previous| previous.copy_to(&maps)) {
+            tracing::error!(%error, "cannot read the flow table");
+        }
         maps.writes.set_attached();
         if has_adopted_maps {
             maps.count_adopted_flows();

@@ -66,7 +66,7 @@ pub(crate) fn open<K: Plain, V: Plain>(ebpf: &Ebpf, name: &str) -> io::Result<Ma
 
 // The sizes that are not asserted beside their types. A change of one needs a new `abi::VERSION`.
 const _: () = {
-    assert!(size_of::<CpuCounters>() == 344 && size_of::<ServiceValue>() == 28 && size_of::<Ports>() == 16);
+    assert!(size_of::<CpuCounters>() == 472 && size_of::<ServiceValue>() == 28 && size_of::<Ports>() == 16);
     assert!(size_of::<FailedKey>() == 12 && size_of::<MemberKey>() == 8 && size_of::<Row>() == 8);
 };
 

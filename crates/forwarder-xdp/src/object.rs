@@ -13,6 +13,7 @@ use crate::abi::BLOCK_WORDS;
 use crate::half_open_set::SET_FLOWS;
 use crate::load_error::{chain, is_permission};
 use crate::maps::PINNED_MAPS;
+use crate::previous_layout::PreviousFlows;
 use crate::programs::{Hook, Programs};
 use crate::{Config, StartError, kernel_features, pins, slot_table, traffic_stats, tuple_filter};
 
@@ -85,6 +86,8 @@ pub(crate) struct Loaded {
     pub(crate) bytes: Cow<'static, [u8]>,
     /// The maps were pinned by an earlier process.
     pub(crate) adopted: bool,
+    /// The flow tables of release 0.9, if the other maps are those that it has pinned.
+    pub(crate) previous: Option<PreviousFlows>,
     /// The lock on the pin directory.
     pub(crate) lock: Option<pins::Lock>,
 }
@@ -142,6 +145,11 @@ pub(crate) fn load(
         Some(directory) => pins::prepare(directory, &sizes)?,
         None => false,
     };
+    let previous = match &config.pins {
+        Some(pins) => PreviousFlows::open(pins, &sizes, adopted)
+            .map_err(|source| StartError::Pin { path: pins.clone(), source })?,
+        None => None,
+    };
     let mut loader = EbpfLoader::new();
     loader.verifier_log_level(VerifierLogLevel::STATS);
     for (name, size) in sizes {
@@ -174,5 +182,5 @@ pub(crate) fn load(
     })?;
     let mut programs = Programs::new(ebpf, path);
     programs.entry(config.hook)?;
-    Ok(Loaded { programs, bytes, adopted, lock })
+    Ok(Loaded { programs, bytes, adopted: adopted || previous.is_some(), previous, lock })
 }

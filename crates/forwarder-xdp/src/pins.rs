@@ -5,8 +5,8 @@
 //!  PINS/filter-eth0    instead of a link before Linux 6.6: the program of the clsact filter, by which that is found
 //!  PINS/stages         the tail call table of the XDP programs
 //!  PINS/stages-tc      that of the tc programs
-//!  PINS/v7/FLOWS4, …   the maps, by layout version
-//!  PINS/v7/NOTE        the daemon's checkpoint
+//!  PINS/v8/FLOWS4, …   the maps, by layout version
+//!  PINS/v8/NOTE        the daemon's checkpoint
 //! ```
 //! A running daemon locks the directory, so that no other process adopts or removes its contents.
 
@@ -147,15 +147,8 @@ pub(crate) fn new_stages(pins: &Path, hook: Hook) -> PathBuf {
 pub(crate) fn prepare(directory: &Path, sizes: &[(&str, u32)]) -> Result<bool, StartError> {
     let failed = |source| StartError::Pin { path: directory.to_owned(), source };
     std::fs::create_dir_all(directory).map_err(failed)?;
-    let wanted = |name: &str| sizes.iter().find(|(sized, _)| *sized == name).map(|(_, size)| *size);
-    let fits = |name: &str| {
-        // The slot table is enlarged when the first forwarding plan is installed.
-        let any_size = name == slot_table::NAME;
-        max_entries(&directory.join(name))
-            .is_some_and(|entries| any_size || wanted(name).is_none_or(|wanted| entries == wanted))
-    };
-    if PINNED_MAPS.iter().filter(|name| **name != CACHE).all(|name| fits(name)) {
-        if !fits(CACHE) {
+    if are_adoptable(directory, sizes) {
+        if !fits(directory, CACHE, sizes) {
             // Losing the flow cache is harmless.
             let _ = std::fs::remove_file(directory.join(CACHE));
         }
@@ -167,12 +160,27 @@ pub(crate) fn prepare(directory: &Path, sizes: &[(&str, u32)]) -> Result<bool, S
         .filter(|name| directory.join(name).exists())
         .collect();
     if !left.is_empty() {
-        tracing::warn!(directory = %directory.display(), "pinned maps have a different size and cannot be adopted; discarding their flows");
+        warn_of_discard(directory);
     }
     for name in left {
         std::fs::remove_file(directory.join(name)).map_err(failed)?;
     }
     Ok(false)
+}
+
+/// Whether the directory has all maps that a daemon needs to keep its flows, with these sizes.
+pub(crate) fn are_adoptable(directory: &Path, sizes: &[(&str, u32)]) -> bool {
+    PINNED_MAPS.into_iter().filter(|name| *name != CACHE).all(|name| fits(directory, name, sizes))
+}
+
+fn fits(directory: &Path, name: &str, sizes: &[(&str, u32)]) -> bool {
+    // The slot table is enlarged when the first forwarding plan is installed.
+    let wanted = sizes.iter().find(|(sized, _)| *sized == name && name != slot_table::NAME);
+    max_entries(&directory.join(name)).is_some_and(|entries| wanted.is_none_or(|(_, size)| entries == *size))
+}
+
+pub(crate) fn warn_of_discard(directory: &Path) {
+    tracing::warn!(directory = %directory.display(), "pinned maps have a different size and cannot be adopted; discarding their flows");
 }
 
 /// Returns the capacity of a pinned map.

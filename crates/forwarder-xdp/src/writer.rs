@@ -18,11 +18,11 @@ use phalanx_forwarder::engine::{CompiledPlan, wall_ms};
 use phalanx_forwarder::{InstallError, NextHop, NextHops, Plan, PlanService};
 
 use crate::abi::{
-    BY_DAEMON, Backend, BackendName, CACHE_FILL, CRC8_ROWS, FRONT, FailedKey, FrontService, HAS_BLOCKS,
-    HAS_NAT_REPLIES, HAS_PICKS, HAS_PORT_RANGES, HAS_SOURCE, HAS_SOURCE_POOLS, Header, HeaderExtension, Hop,
-    MAX_BACKENDS, MAX_MACS, MAX_MEMBERS, Member, MemberKey, NEW_SUSPECT, NO_BLOCK, NamedKey, REMAPPED,
-    REPLICATES_SYN, ROW_BLOCKS, ROWS, SETTLED, SITE_MASK_SHIFT, SITE_SHIFT, ServiceKey, ServiceValue,
-    backend_key, ecmp_key, front_index, picks_key,
+    BY_DAEMON, Backend, BackendName, CACHE_FILL, CHECKS_REPLIES, CRC8_ROWS, FRONT, FailedKey, FrontService,
+    HAS_BLOCKS, HAS_NAT_REPLIES, HAS_PICKS, HAS_PORT_RANGES, HAS_SOURCE, HAS_SOURCE_POOLS, Header,
+    HeaderExtension, Hop, MAX_BACKENDS, MAX_MACS, MAX_MEMBERS, Member, MemberKey, NEW_SUSPECT, NO_BLOCK,
+    NamedKey, REMAPPED, REPLICATES_SYN, ROW_BLOCKS, ROWS, SETTLED, SITE_MASK_SHIFT, SITE_SHIFT, ServiceKey,
+    ServiceValue, backend_key, ecmp_key, front_index, picks_key,
 };
 use crate::egresses::Egresses;
 use crate::failed_backends;
@@ -340,6 +340,7 @@ impl Writer {
             flags: if plan.handoff.uses_cache_fill { CACHE_FILL } else { 0 }
                 | if plan.has_new_suspect { NEW_SUSPECT } else { 0 }
                 | if plan.is_settled { SETTLED } else { 0 }
+                | if plan.checks_replies { CHECKS_REPLIES } else { 0 }
                 | if extension.range_vips == 0 { 0 } else { HAS_PORT_RANGES }
                 | if plan.blocked(None).next().is_none() { 0 } else { HAS_BLOCKS }
                 | if compiled.has_sources() { HAS_SOURCE_POOLS } else { 0 }

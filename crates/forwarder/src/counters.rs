@@ -44,10 +44,13 @@ pub enum Drop {
     SourceNotAllowed,
     /// The host has no route to the client, which a NAT reply needs.
     NoRoute,
+    /// With source NAT, a reply's sequence numbers do not fit the connection that has its source. It is from an earlier
+    /// client's socket, or forged.
+    ForeignReply,
 }
 
 /// Number of [`Drop`] reasons.
-pub const DROPS: usize = 16;
+pub const DROPS: usize = 17;
 
 impl Drop {
     /// All reasons, in numeric order.
@@ -68,6 +71,7 @@ impl Drop {
         Self::NotJoined,
         Self::SourceNotAllowed,
         Self::NoRoute,
+        Self::ForeignReply,
     ];
 
     /// The reason for a packet that the kernel's routing refused.
@@ -98,6 +102,7 @@ impl Drop {
             Self::NotJoined => "not_joined",
             Self::SourceNotAllowed => "source_not_allowed",
             Self::NoRoute => "no_route",
+            Self::ForeignReply => "foreign_reply",
         }
     }
 }
@@ -110,6 +115,7 @@ impl From<DropReason> for Drop {
             DropReason::Protocol => Self::Protocol,
             DropReason::NotJoined => Self::NotJoined,
             DropReason::SourceNotAllowed => Self::SourceNotAllowed,
+            DropReason::ForeignReply => Self::ForeignReply,
         }
     }
 }

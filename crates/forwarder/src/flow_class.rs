@@ -92,6 +92,7 @@ mod tests {
                 state,
                 flags: FlowFlags(flags),
                 idle_ms: 100,
+                block: 0,
             };
             let since_recovery = since_recovery_ms.map(Duration::from_millis);
             assert_eq!(FlowClass::of(&record, since_recovery), class, "{record:?}");

@@ -111,6 +111,9 @@ pub trait FlowTable: Send + Sync {
     /// that of an older record.
     fn set_stale(&self, keys: &[FlowKey], stale: bool);
 
+    /// Makes the [block](Record::block) of the flows' entries unknown, so that every reply fits.
+    fn forget_blocks(&self, keys: &[FlowKey]);
+
     /// Refreshes flow table entries with the idle times, in milliseconds, that another owner or backup reports. An
     /// entry's idle time never grows.
     fn touch(&self, flows: &[(FlowKey, u32)]);

@@ -43,6 +43,8 @@ pub struct Plan {
     pub has_new_suspect: bool,
     /// See [`Tables::is_settled`](phalanx_flow::decide::Tables::is_settled).
     pub is_settled: bool,
+    /// See [`Tables::checks_replies`](phalanx_flow::decide::Tables::checks_replies).
+    pub checks_replies: bool,
     /// The current row table.
     pub rows: Arc<[Row]>,
     /// The previous row table, during a handover. It has the same length as `rows`.

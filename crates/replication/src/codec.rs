@@ -9,6 +9,7 @@
 use std::net::IpAddr;
 
 use bincode::config::{Configuration, Fixint, Limit, LittleEndian};
+use phalanx_flow::position::UNKNOWN_BLOCK;
 use phalanx_flow::{FlowKey, Record};
 use serde::{Deserialize, Serialize};
 
@@ -230,6 +231,23 @@ pub enum Frame {
     },
     /// A control message.
     Signal(Signal),
+}
+
+impl Frame {
+    /// Makes the block of each of its records unknown.
+    pub(crate) fn forget_blocks(&mut self) {
+        match self {
+            Self::Batch { items, .. } => {
+                for item in items {
+                    if let Item::Associate { record, .. } | Item::CacheFill { record, .. } = item {
+                        record.block = UNKNOWN_BLOCK;
+                    }
+                }
+            }
+            Self::Chunk { records, .. } => records.iter_mut().for_each(|record| record.block = UNKNOWN_BLOCK),
+            Self::Signal(_) => {}
+        }
+    }
 }
 
 const KIND_BATCH: u8 = 1;

@@ -119,6 +119,8 @@ pub struct Replicator {
     first_packets: RateLimit<4_096>,
     cache_fill: CacheFillGate,
     next_chunk: u64,
+    /// See [`Self::set_carries_blocks`].
+    carries_blocks: bool,
     transferring: bool,
     events: VecDeque<Event>,
     counters: Counters,
@@ -156,6 +158,7 @@ impl Replicator {
             first_packets: RateLimit::default(),
             cache_fill: CacheFillGate::new(now),
             next_chunk: 1,
+            carries_blocks: true,
             transferring: false,
             events: VecDeque::new(),
             counters: Counters::default(),
@@ -327,8 +330,25 @@ impl Replicator {
             | FlowEventKind::Occupied
             | FlowEventKind::ServerReset
             | FlowEventKind::ServerGone
-            | FlowEventKind::ServerAlive => {}
+            | FlowEventKind::ServerAlive
+            | FlowEventKind::Misfit
+            | FlowEventKind::StepSkipped
+            | FlowEventKind::StrayReset => {}
         }
+    }
+
+    /// Sends the flow's other holders a record whose version they have, for the sake of its block. The flow stays protected.
+    pub fn resend(&mut self, now: Instant, record: Record) {
+        self.advance(now);
+        for to in self.recipients(&record.key, record.created_at).0 {
+            self.push(to, Item::Associate { record, cache: false });
+        }
+    }
+
+    /// Sets whether records are sent and received with their [blocks](Record::block). A member of 0.9 closes the
+    /// connection on a record that has one.
+    pub const fn set_carries_blocks(&mut self, carries_blocks: bool) {
+        self.carries_blocks = carries_blocks;
     }
 
     /// Handles a new stream to `peer`. Queued items are sent, and unacknowledged ones from the last stream are
@@ -361,7 +381,10 @@ impl Replicator {
         peer.decoder.handle_data(bytes);
         loop {
             let peer = self.peers.get_mut(&from).ok_or(PeerError::NotConnected)?;
-            let Some(frame) = peer.decoder.poll_frame()? else { return Ok(()) };
+            let Some(mut frame) = peer.decoder.poll_frame()? else { return Ok(()) };
+            if !self.carries_blocks {
+                frame.forget_blocks();
+            }
             self.handle_frame(flows, from, frame);
         }
     }
@@ -515,10 +538,20 @@ impl Replicator {
             peer.next_seq += 1;
             peer.inflight.insert(seq, (self.now, items.clone()));
             self.counters.items_sent += items.len() as u64;
-            return Some(codec::encode(&Frame::Batch { seq, items }));
+            let mut frame = Frame::Batch { seq, items };
+            if !self.carries_blocks {
+                frame.forget_blocks();
+            }
+            return Some(codec::encode(&frame));
         }
         let transfer = peer.transfer.as_mut()?;
-        match transfer.poll_chunk(self.now, &mut self.pace, &mut self.next_chunk, &self.ended) {
+        match transfer.poll_chunk(
+            self.now,
+            &mut self.pace,
+            &mut self.next_chunk,
+            &self.ended,
+            self.carries_blocks,
+        ) {
             Some(chunk) => {
                 self.counters.items_sent += chunk.records as u64;
                 self.counters.transferred += chunk.records as u64;

@@ -118,6 +118,7 @@ pub(crate) fn record(n: u16, to: u8) -> Record {
         state: FlowState::Established,
         flags: FlowFlags(0),
         idle_ms: 0,
+        block: 0,
     }
 }
 

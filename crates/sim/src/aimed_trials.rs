@@ -14,7 +14,8 @@ use rand::RngExt as _;
 use crate::schedule::Change::{
     Adopt, Arrivals, BackendAdd, BackendDrain, BackendFail, BackendIgnores, BackendPauses, BackendRefuses,
     BackendRejects, Burst, ChecksFail, Crash, CrashDaemon, Crowd, Flood, ForgedReplies, ForgedRequests, Heal,
-    Leave, ListenersCome, ListenersGo, Rehash, ServersReset, StallDaemon, Start, StraySyns, Unplug,
+    Leave, ListenersCome, ListenersGo, Partition, Rehash, ServersReset, StallDaemon, Start, StraySyns,
+    Unplug,
 };
 use crate::schedule::{Change, Schedule};
 use crate::settings::{Settings, stream};
@@ -119,7 +120,33 @@ const FORGED: &str = "forged";
 const BUSY_SERVERS: &str = "accept-queues-overflow";
 
 /// The trials of the rules by which source NAT follows its servers.
-pub const SOURCE_NAT_TRIALS: [Trial; 19] = [
+pub const SOURCE_NAT_TRIALS: [Trial; 22] = [
+    // Each side of the partition gives out sources, and the servers' data go to either.
+    Trial {
+        name: "partition,listeners,heal",
+        changes: |draw| vec![(0, Partition(vec![draw.first])), (8_000, ListenersCome(1_500)), (14_000, Heal)],
+    },
+    // The servers ignore half of the RSTs. With firewalls, a SYN proxy hides their sockets from the sources' next clients.
+    Trial {
+        name: "resets,listeners",
+        changes: |_| {
+            vec![
+                (0, Crowd(Profile::Resetting(1), 1_500, Duration::from_secs(1))),
+                (18_000, ListenersCome(500)),
+            ]
+        },
+    },
+    // The servers push their first data 4 s after each handshake.
+    Trial {
+        name: "uploads,crash",
+        changes: |draw| {
+            vec![
+                (0, Crowd(Profile::Uploading, 200, Duration::from_secs(1))),
+                (2_500, Crash(draw.first)),
+                CHECKPOINT,
+            ]
+        },
+    },
     Trial {
         name: BUSY_SERVERS,
         changes: |_| {

@@ -112,6 +112,10 @@ pub enum Fault {
     SettledAtOnce,
     /// With source NAT, ended records expire although a missing member knows their sources.
     SourcesNotHeld,
+    /// With source NAT, every reply passes, and every RST of a client ends its record.
+    RepliesUnchecked,
+    /// With source NAT, the other holder learns of no new block.
+    NoSteps,
     /// With source NAT, a client gets the last refusal at once.
     RefusalNotWithheld,
     /// With source NAT, an ICMP error is no refusal.
@@ -271,6 +275,8 @@ impl Fault {
             Self::SynCopyLost => "syn-copy-lost",
             Self::SettledAtOnce => "settled-at-once",
             Self::SourcesNotHeld => "sources-not-held",
+            Self::RepliesUnchecked => "replies-unchecked",
+            Self::NoSteps => "no-steps",
             Self::RefusalNotWithheld => "refusal-not-withheld",
             Self::RejectionIgnored => "rejection-ignored",
             Self::ProbeBelieved => "probe-believed",
@@ -318,6 +324,8 @@ impl Fault {
                 Self::SynCopyLost,
                 Self::SettledAtOnce,
                 Self::SourcesNotHeld,
+                Self::RepliesUnchecked,
+                Self::NoSteps,
                 Self::RefusalNotWithheld,
                 Self::RejectionIgnored,
                 Self::ProbeBelieved,

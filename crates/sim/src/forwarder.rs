@@ -255,6 +255,10 @@ impl FlowTable for SimForwarder {
         }
     }
 
+    fn forget_blocks(&self, keys: &[FlowKey]) {
+        self.engine.forget_blocks(keys);
+    }
+
     fn touch(&self, flows: &[(FlowKey, u32)]) {
         self.engine.touch(flows);
     }
@@ -351,6 +355,7 @@ impl Forwarder for SimForwarder {
                 plan.services.iter_mut().for_each(|service| service.dormant = Duration::ZERO)
             }
             Some(Fault::ServersIgnored) => plan.is_settled = false,
+            Some(Fault::RepliesUnchecked) => plan.checks_replies = false,
             Some(Fault::NoWindow) => plan.previous = None,
             Some(Fault::SettledAtOnce) => {
                 plan.is_settled = true;
@@ -426,6 +431,9 @@ impl Forwarder for SimForwarder {
         }
         if self.fault == Some(Fault::ServersIgnored) {
             events.retain(|event| !event.kind.is_about_reply());
+        }
+        if self.fault == Some(Fault::NoSteps) {
+            events.retain(|event| event.kind != FlowEventKind::StepSkipped);
         }
         let believed = match self.fault {
             Some(Fault::ResetBelieved) => Some(FlowEventKind::ServerReset),

@@ -514,6 +514,13 @@ fn print_trials(cli: &Cli, options: Options) {
                 sum(|report| report.sources.lingering),
                 sum(|report| report.sources.closed)
             );
+            println!(
+                "| | {} of {} colliding segments passed; {} own replies dropped, {} silenced | | | |",
+                sum(|report| report.foreign_segments),
+                sum(|report| report.sources.collisions),
+                sum(|report| report.sources.dropped_replies),
+                sum(|report| report.sources.silenced)
+            );
         }
     }
 }

@@ -352,6 +352,7 @@ mod tests {
             state,
             flags: FlowFlags::default(),
             idle_ms,
+            block: 0,
         }
     }
 

@@ -93,6 +93,7 @@ mod tests {
             state,
             flags: FlowFlags::default(),
             idle_ms,
+            block: 0,
         }
     }
 

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use phalanx_flow::source_nat::probe_sequence;
 use phalanx_flow::{FlowState, Method};
 use phalanx_forwarder::RowSet;
-use phalanx_forwarder::rewrite::reset_probe;
 
 use super::Control;
 use super::scans::Scan as _;
@@ -90,7 +89,7 @@ impl Control {
             // An end that cannot be reached is left to its own timeout.
             let _ = self.forwarder.probe_server(record, probe_sequence(self.planner.secret_hash(record)));
             // The client has had no probe yet if its backend was removed from the service.
-            let _ = self.forwarder.send_to_client(&reset_probe(&record.key));
+            let _ = self.forwarder.send_to_client(&self.planner.client_probe(record));
         }
     }
 }

@@ -149,7 +149,8 @@ impl Control {
         {
             Some(URGENT_POLL_INTERVAL)
         } else {
-            (self.pacer.closed_until.is_some() || self.young.is_waiting()).then(|| self.busy_poll_interval())
+            let has_timers = self.young.is_waiting() || self.source_nat.check.is_waiting();
+            (self.pacer.closed_until.is_some() || has_timers).then(|| self.busy_poll_interval())
         }
     }
 

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use phalanx_flow::{BackendId, FlowKey, FlowState, Record};
 use phalanx_forwarder::ServiceKey;
-use phalanx_forwarder::rewrite::reset_probe;
 
 use super::pick_lists::owner;
 use super::scans::{Action, Context, Scan, Step};
@@ -100,7 +99,7 @@ impl ResetProbes {
             context.actions.push(Action::MakeDormant(record));
             return;
         }
-        match context.forwarder.send_to_client(&reset_probe(&record.key)) {
+        match context.forwarder.send_to_client(&context.planner.client_probe(&record)) {
             Ok(()) => self.counters.sent += 1,
             Err(_) => self.counters.failed += 1,
         }

@@ -14,12 +14,14 @@ use super::scans::Context;
 mod discarded_ends;
 pub(super) mod drain_probes;
 pub(super) mod held_sources;
+pub(super) mod reply_check;
 pub(super) mod server_probes;
 pub(super) mod syn_retries;
 pub(super) mod withheld_refusals;
 
 use drain_probes::DrainProbes;
 use held_sources::HeldSources;
+use reply_check::ReplyCheck;
 use server_probes::ServerProbes;
 use syn_retries::SynRetries;
 
@@ -30,6 +32,7 @@ pub(super) struct SourceNat {
     pub(super) probes: ServerProbes,
     pub(super) drains: DrainProbes,
     pub(super) held: HeldSources,
+    pub(super) check: ReplyCheck,
 }
 
 impl SourceNat {
@@ -41,6 +44,14 @@ impl SourceNat {
             FlowEventKind::ServerReset => self.probes.handle_server_reset(context, &event.record),
             FlowEventKind::ServerGone => self.probes.handle_server_gone(context, event),
             FlowEventKind::ServerAlive => self.drains.handle_server_alive(context, &event.record),
+            FlowEventKind::Misfit => self.check.probe_client(context, &event.record),
+            FlowEventKind::StepSkipped => self.check.replicate_soon(context.now, event.record.key),
+            FlowEventKind::StrayReset => {
+                self.check.probe_client(context, &event.record);
+                self.probes.handle_stray_reset(context, &event.record);
+                // A holder that has handed the RST off distrusts its record until it gets it again.
+                self.check.replicate_soon(context.now, event.record.key);
+            }
             _ => {}
         }
     }
@@ -59,5 +70,6 @@ impl SourceNat {
         self.probes.handle_timeout(context);
         self.drains.handle_timeout(context, &mut self.probes.counters);
         self.held.ends.handle_timeout(context);
+        self.check.handle_timeout(context);
     }
 }

@@ -41,7 +41,16 @@ mod tests {
         let flags = FlowFlags::default();
         FlowEvent::new(
             kind,
-            Record { key: FlowKey::NONE, backend, created_at: 17, update, state, flags, idle_ms: 0 },
+            Record {
+                key: FlowKey::NONE,
+                backend,
+                created_at: 17,
+                update,
+                state,
+                flags,
+                idle_ms: 0,
+                block: 0,
+            },
         )
     }
 

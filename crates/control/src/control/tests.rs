@@ -45,6 +45,7 @@ mod overload;
 mod periodic_work_cost;
 mod record_aging;
 mod removed_backends;
+mod reply_check;
 mod service_changes;
 mod short_connections;
 mod source_nat;
@@ -115,6 +116,7 @@ fn record(n: u16) -> Record {
         created_at: (1 << 30) + u64::from(n),
         update: 1,
         idle_ms: 0,
+        block: 0,
     }
 }
 

@@ -161,6 +161,7 @@ impl Syns<'_> {
                     state: FlowState::HalfOpen,
                     flags,
                     idle_ms: 0,
+                    block: 0,
                 };
                 let server = (backend.ip(), u16::from_be_bytes(backend.port));
                 return Some((record, FlowKey::new(TCP, (source, seen.port()), server)?));

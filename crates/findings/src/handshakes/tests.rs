@@ -81,6 +81,7 @@ impl Member {
             state: FlowState::HalfOpen,
             flags: FlowFlags::default(),
             idle_ms: 0,
+            block: 0,
         }
     }
 

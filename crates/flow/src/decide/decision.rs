@@ -88,6 +88,8 @@ pub enum DropReason {
     NotJoined = 3,
     /// The client is not among the service's allowed sources.
     SourceNotAllowed = 4,
+    /// With source NAT, the reply's sequence numbers do not fit the connection that has its source.
+    ForeignReply = 5,
 }
 
 /// The change to the flow table or the flow cache.
@@ -103,9 +105,9 @@ pub enum Action {
     UpdateCache,
     /// Insert the entry into the flow cache, replacing any existing one. It holds the token of a pending cache fill.
     Await,
-    /// Copy only the [server's FIN](FlowEntry::keep_server_fin) to the flow table's entry, which the client's packets
+    /// Copy only [what a reply writes](FlowEntry::store_reply_notes) to the flow table's entry, which the client's packets
     /// may be changing at the same time.
-    NoteServerFin,
+    NoteReply,
 }
 
 /// The way a packet was decided, for the counters.

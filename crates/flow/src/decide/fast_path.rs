@@ -16,7 +16,8 @@ use crate::source_nat::number_of;
 /// flow's timestamps.
 ///
 /// `Some` stands for this decision: forward to [`Hit::backend`], with the outcome [`Outcome::Hit`](super::Outcome::Hit)
-/// and an [`Action::Update`](super::Action::Update) that sets the timestamps to now. The function reads a row only if a
+/// and an [`Action::Update`](super::Action::Update) that sets the timestamps to now, and with source NAT
+/// [notes the segment](crate::position::Position::note_client). The function reads a row only if a
 /// report of the flow is due ([`Hit::is_owner_report_due`]).
 #[inline(always)]
 pub fn hit<T: Tables>(packet: &Packet, tables: &T) -> Option<Hit> {
@@ -42,7 +43,7 @@ pub fn hit<T: Tables>(packet: &Packet, tables: &T) -> Option<Hit> {
     let idle_time_ms = low(local.now_ms).wrapping_sub(entry.last_passed_ms);
     let is_up_to_date =
         local.leased && local.site == 0 && !entry.flags.has(FlowFlags::STALE) && !tables.is_in_handover();
-    if !is_up_to_date && u64::from(idle_time_ms) >= FRESH_MS {
+    if !is_up_to_date && (service.has_source || u64::from(idle_time_ms) >= FRESH_MS) {
         return None;
     }
     let (entry, changed) = advance(entry, packet, false);

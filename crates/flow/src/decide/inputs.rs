@@ -156,6 +156,14 @@ pub trait Tables {
     fn is_settled(&self) -> bool {
         false
     }
+    /// Whether records with source NAT keep a block, which their replies must fit (rule 16).
+    fn checks_replies(&self) -> bool {
+        false
+    }
+    /// The cookie of outgoing hand-offs, which keys the [hash](crate::source_nat::secret_hash) in a probe.
+    fn cookie(&self) -> u64 {
+        0
+    }
     /// Looks up the key's destination address, port and protocol among the services, and checks its source.
     fn service(&self, key: &FlowKey) -> ServiceMatch;
     /// The number of the row of a flow that entered at `site`.
@@ -209,8 +217,6 @@ pub trait Tables {
 
 /// The further tables that source NAT reads.
 pub trait SourceTables: Tables {
-    /// The cookie of outgoing hand-offs, which keys the [hash](crate::source_nat::secret_hash) in a server's probe.
-    fn cookie(&self) -> u64;
     /// The source addresses of a service, or [`SourcePool::NONE`].
     fn source_pool(&self, service: u32) -> SourcePool;
     /// The size of the pool that has this address, or 0 if none has it.

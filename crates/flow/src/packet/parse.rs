@@ -586,13 +586,12 @@ fn quote<R: Reader + ?Sized>(frame: &R, packet: &mut Packet, is_unreachable: boo
     packet.key.destination_port = [s0, s1];
     packet.key.protocol = protocol;
     packet.kind = PacketKind::IcmpError;
-    if is_unreachable
-        && protocol == TCP
+    if protocol == TCP
         && ports_at.wrapping_add(8) <= end
         && let Some(sequence) = frame.read(ports_at.wrapping_add(4))
     {
         packet.tcp_sequence = u32::from_be_bytes(sequence);
-        packet.is_rejection = true;
+        packet.is_rejection = is_unreachable;
     }
     Ok(())
 }

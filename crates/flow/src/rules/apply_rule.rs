@@ -50,6 +50,11 @@ impl<'a, T: Tables> Resolution<'a, T> {
         decision.source = number_of(records.newest.entry.created_at);
         match self.step {
             Step::None => {}
+            Step::Use | Step::Decide if self.is_stray_reset() => {
+                decision.entry = records.newest.entry;
+                decision.event = Some(FlowEventKind::StrayReset);
+                decision.end(Verdict::Forward(records.newest.entry.backend), Outcome::Hit);
+            }
             Step::Use | Step::Decide => self.forward(decision),
             Step::ForwardStateless => {
                 let outcome = if env.is_icmp_error() { Outcome::IcmpSteered } else { Outcome::Hit };

@@ -162,7 +162,11 @@ impl<T: Tables> Facts<'_, T> {
         let is_unconfirmed = newest.source == Source::HandOff
             && newest.entry.flags.has(FlowFlags::RECOVERED)
             && !self.records.sees_all_sites;
-        newest.is_fresh() && !is_unconfirmed
+        // Rule 16: the holders check the replies, and need this segment's numbers if their block may be as old as ours.
+        let needs_holder = self.env.input.service.has_source
+            && !self.holders.is_holder
+            && newest.entry.position.needs_holder(self.env.packet, newest.idle_time_ms);
+        newest.is_fresh() && !is_unconfirmed && !needs_holder
     }
 
     /// Rules 1 and 10, for an owner or backup with a lease: replication keeps its record current however long the flow

@@ -78,6 +78,8 @@ pub fn claim_source<T: SourceTables>(
     if env.is_syn() && (decision.entry.awaits_answer() || begins_handshake) {
         decision.entry.set_sequence(packet.tcp_sequence);
     }
+    // The claim may have replaced the entry, or made it half-open.
+    resolution.note_segment(decision);
     true
 }
 

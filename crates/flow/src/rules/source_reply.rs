@@ -8,6 +8,8 @@
 //! refreshes an answered record by itself. Each FIN, RST and ICMP rejection passes the acting owner, which stores a
 //! FIN's sequence number, and reports refusals and RSTs to its daemon.
 //!
+//! A reply passes only if its sequence numbers [fit](crate::position) the record (rule 16).
+//!
 //! A *probe* is a SYN that the daemon sends from the source, to learn whether the server still has the connection.
 //! docs/contributing/design/source-nat.md has the design.
 
@@ -17,12 +19,14 @@ use super::apply_rule::Resolution;
 use super::classify_packet::Env;
 use super::packet_context::PacketContext;
 use super::record_lookup::{Candidate, Source};
+use super::record_timestamp::to_wire;
 use super::select_rule::Step;
 use crate::cache_fill::FRESH_MS;
 use crate::decide::{Action, Arrival, Decision, DropReason, Outcome, ServiceMatch, SourceTables, Verdict};
 use crate::key::TCP;
 use crate::nat::Side;
 use crate::packet::{Fragment, Packet, PacketKind, tcp_flags};
+use crate::position::Pacing;
 use crate::source_nat::{Claim, HARMLESS_PROBE, OCCUPIED, SourceKey, probe_sequence, secret_hash};
 use crate::{BackendIndex, FlowEntry, FlowEventKind, FlowSeed, FlowState, MemberId, MemberSlot, flow_hash};
 
@@ -70,7 +74,16 @@ pub fn gather_reply<T: SourceTables>(
             return false;
         }
         if admits(&claim.entry, packet) {
-            records.newest = Candidate { entry: claim.entry, source: Source::FlowTable, idle_time_ms: 0 };
+            // A member earlier on the path has found that the reply fits this very connection.
+            let is_checked =
+                input.meta_in.backend != 0 && input.meta_in.created_at == to_wire(claim.entry.created_at);
+            if is_checked || !tables.checks_replies() || claim.entry.position.fits(packet, input.local.now_ms)
+            {
+                records.newest = Candidate { entry: claim.entry, source: Source::FlowTable, idle_time_ms: 0 };
+            } else {
+                decision.entry = claim.entry;
+                decision.event = Some(FlowEventKind::Misfit);
+            }
         } else if claim.entry.awaits_answer()
             && packet.tcp_flags() & (SYN_ACK | tcp_flags::RST) == tcp_flags::ACK
         {
@@ -79,6 +92,8 @@ pub fn gather_reply<T: SourceTables>(
             decision.insert(FlowEntry { token: OCCUPIED, ..claim.entry });
         }
     }
+    // The barrier lets the verifier merge the paths through the check.
+    black_box(&mut *decision);
     records.own.source = records.newest.source;
     decision.hash = flow_hash(input.local.seed, &decision.key);
     // A row's number is the low bits of its flows' hashes.
@@ -196,6 +211,10 @@ pub fn resolve_reply<T: SourceTables>(
     {
         context.route.has_authority = false;
     }
+    // Nor may any member reset a server whose reply does not fit, because this member may be the one that is behind.
+    if decision.event == Some(FlowEventKind::Misfit) {
+        context.route.has_authority = false;
+    }
     // The barriers let the verifier merge the paths through each step.
     Resolution::new(black_box(&*context), packet, arrival, tables).observe_reply(decision);
     if black_box(&*decision).verdict != Verdict::Withhold {
@@ -244,7 +263,7 @@ impl<T: SourceTables> Resolution<'_, T> {
             decision.event = Some(FlowEventKind::ServerReset);
         } else {
             decision.entry.note_server_fin(env.packet);
-            decision.action = Action::NoteServerFin;
+            decision.action = Action::NoteReply;
         }
     }
 
@@ -279,18 +298,27 @@ impl<T: SourceTables> Resolution<'_, T> {
             return decision.refuse(DropReason::NoService);
         }
         // Even an up-to-date holder hands off a reply that the other holder or the acting owner must see.
-        let goes_on = is_answer || is_for_owner && may_end_connection(env.packet);
-        let is_current = holders.is_holder && self.route.has_authority && !newest.is_stale() && !goes_on;
         let is_last = !self.route.next.is_some() || env.is_local(fallback);
+        let is_step = self.note_reply(decision, is_last);
+        let goes_on = is_answer || is_step || is_for_owner && may_end_connection(env.packet);
+        let is_current = holders.is_holder && self.route.has_authority && !newest.is_stale() && !goes_on;
         if newest.is_some() && (is_current || is_last) {
             return decision.end(Verdict::ToClient, Outcome::NatReply);
         }
         let to = if is_last { fallback } else { self.route.next.to };
+        let is_misfit = decision.event == Some(FlowEventKind::Misfit);
         if !to.is_some() || env.is_local(to) || env.arrival.hops > super::MAX_HAND_OFFS {
+            if is_misfit {
+                return decision.refuse(DropReason::ForeignReply);
+            }
             if !self.route.has_authority {
                 return decision.refuse(DropReason::NoService);
             }
             return self.end_unknown(decision, DropReason::NoService);
+        }
+        // Only the last living member on the path has the client probed.
+        if is_misfit && env.is_alive(to) {
+            decision.event = None;
         }
         let outcome =
             if holders.is_holder && !newest.is_some() { Outcome::Asked } else { Outcome::HandedOff };
@@ -301,5 +329,23 @@ impl<T: SourceTables> Resolution<'_, T> {
         {
             (hand_off.bypassed, hand_off.known) = (fallback, fallback.is_some());
         }
+    }
+
+    /// Rule 16: notes the numbers of a reply that fits. Returns whether it is a *step*, which must pass the other holder.
+    #[inline(always)]
+    fn note_reply(&self, decision: &mut Decision, is_last: bool) -> bool {
+        let (env, newest) = (&self.facts.env, &self.facts.records.newest);
+        let has_numbers = env.packet.tcp_flags() & (tcp_flags::ACK | tcp_flags::RST) == tcp_flags::ACK;
+        if !newest.is_some() || !has_numbers || !env.tables.checks_replies() {
+            return false;
+        }
+        if decision.action == Action::Keep {
+            (decision.entry, decision.action) = (newest.entry, Action::NoteReply);
+        }
+        let pacing = decision.entry.position.note_reply(env.packet, env.input.local.now_ms, is_last);
+        if pacing == Pacing::Report {
+            decision.event = Some(FlowEventKind::StepSkipped);
+        }
+        pacing == Pacing::Step
     }
 }

@@ -184,6 +184,7 @@ pub(crate) fn entry(backend: u32, state: FlowState) -> FlowEntry {
         flags: FlowFlags(0),
         token: 0,
         requester: MemberId(0),
+        position: phalanx_flow::position::Position::UNKNOWN,
     }
 }
 

@@ -15,10 +15,10 @@ use phalanx_flow::{
 };
 
 use crate::abi::{
-    BLOCK_WORDS, BackendName, CACHE_FILL, CRC8_ROWS, CpuCounters, FailedKey, HAS_PICKS, HAS_SOURCE, Header,
-    MAX_BACKENDS, MAX_MEMBERS, MemberKey, NEW_SUSPECT, NO_BACKEND, NO_BLOCK, NamedKey, PICKS_PER_LIST,
-    REPLICATES_SYN, ROWS, SETTLED, SITE_MASK_SHIFT, SITE_SHIFT, SLOTS_PER_WORD, ServiceValue, backend_key,
-    picks_key,
+    BLOCK_WORDS, BackendName, CACHE_FILL, CHECKS_REPLIES, CRC8_ROWS, CpuCounters, FailedKey, HAS_PICKS,
+    HAS_SOURCE, Header, MAX_BACKENDS, MAX_MEMBERS, MemberKey, NEW_SUSPECT, NO_BACKEND, NO_BLOCK, NamedKey,
+    PICKS_PER_LIST, REPLICATES_SYN, ROWS, SETTLED, SITE_MASK_SHIFT, SITE_SHIFT, SLOTS_PER_WORD, ServiceValue,
+    backend_key, picks_key,
 };
 use crate::entry_lookup;
 use crate::flow_keys::{Aligned, in_map, of_words, opaque};
@@ -191,6 +191,16 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
     #[inline(always)]
     fn is_settled(&self) -> bool {
         self.header.flags & SETTLED != 0
+    }
+
+    #[inline(always)]
+    fn checks_replies(&self) -> bool {
+        self.header.flags & CHECKS_REPLIES != 0
+    }
+
+    #[inline(always)]
+    fn cookie(&self) -> u64 {
+        self.header.cookies[0]
     }
 
     #[inline(always)]

@@ -5,6 +5,7 @@ use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
 use phalanx_flow::microflow_cache::MicroflowKey;
 use phalanx_flow::packet::{Frame, Reader};
+use phalanx_flow::position::{Position, UNKNOWN_BLOCK};
 use phalanx_flow::{
     BackendIndex, FlowEntry, FlowEventKind, FlowFlags, FlowKey, FlowSeed, FlowState, MemberId, Requester,
     flow_hash,
@@ -79,7 +80,15 @@ fn apply(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Chang
         };
     }
     let made = half_open_table::change(counters, header, &change.key, |known| match (change.what, known) {
-        (change::PUT, _) => Changed::Insert(entry_of(change)),
+        (change::PUT, known) => {
+            let mut entry = entry_of(change);
+            // The daemon has chosen the block.
+            if let Some(known) = known {
+                entry.position = known.position;
+                entry.position.block = change.block;
+            }
+            Changed::Insert(entry)
+        }
         (_, Some(entry)) => apply_to(entry, change),
         (_, None) => Changed::No,
     });
@@ -99,6 +108,7 @@ fn promote(counters: &mut CpuCounters, header: &Header, key: &FlowKey) -> bool {
     half_open_table::change(counters, header, key, |known| match known {
         Some(entry) if entry.created_at == merged.created_at => {
             merged.keep_server_fin(entry);
+            merged.keep_position(entry);
             Changed::Remove
         }
         _ => Changed::No,
@@ -145,10 +155,11 @@ fn entry_of(change: &Change) -> FlowEntry {
         last_passed_ms: change.passed_ms,
         update: change.update,
         backend: BackendIndex(change.backend),
-        state: change.state as u8,
-        flags: FlowFlags(change.flags as u8),
+        state: change.state,
+        flags: FlowFlags(change.flags),
         token: 0,
         requester: MemberId(0),
+        position: Position::in_block(change.block),
     }
 }
 
@@ -160,21 +171,24 @@ fn merge(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Chang
         // SAFETY: the pointer comes from a map lookup, which the verifier checks. Other CPUs write only individual
         // fields.
         let entry = unsafe { &mut *entry };
+        if entry.created_at == change.created_at {
+            entry.position.advance_to(change.block);
+        }
         let flags = entry.flags.with(FlowFlags::PROTECTED | FlowFlags::STALE, false);
         if entry.created_at != change.created_at
             || entry.backend.0 != change.backend
-            || flags.0 != change.flags as u8
+            || flags.0 != change.flags
             || entry.update >= change.update
         {
             return false;
         }
-        (entry.update, entry.state, entry.flags) = (change.update, change.state as u8, flags);
+        (entry.update, entry.state, entry.flags) = (change.update, change.state, flags);
         entry.last_reported_ms = change.reported_ms;
         if !entry.has_server_fin() {
             (entry.token, entry.requester) = (0, MemberId(0));
         }
         entry.last_seen_ms = entry.last_seen_ms.max(change.seen_ms);
-        has_ended = change.state != FlowState::Established as u16;
+        has_ended = change.state != FlowState::Established as u8;
     } else if !flow_tables::insert_new(&change.key, &entry_of(change)) {
         return false;
     }
@@ -233,6 +247,10 @@ fn apply_to(entry: &mut FlowEntry, change: &Change) -> Changed {
                 return Changed::Remove;
             }
             false
+        }
+        change::FORGET_BLOCK => {
+            entry.position.block = UNKNOWN_BLOCK;
+            true
         }
         change::REMOVE_HALF_OPEN => return Changed::Remove,
         change::STALE => {

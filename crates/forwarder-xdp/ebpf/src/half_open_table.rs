@@ -13,6 +13,7 @@ use crate::flow_keys::in_map;
 use crate::flow_tables::count_written;
 use crate::half_open_set::{Candidates, HalfOpenFlow, HalfOpenSet, Order, SET_FLOWS, set_of, tag_of};
 use crate::maps::HALF_OPEN;
+use crate::stages::below;
 
 /// The number of attempts to take a lock. They last a few microseconds, while a change takes less than a tenth of one.
 /// The limit avoids waiting for a descheduled virtual CPU, and the verifier follows each attempt to the end of the
@@ -75,28 +76,34 @@ unsafe fn read(ptr: *mut u32) -> u32 {
     value
 }
 
-/// Reads an entry or a key as five words.
+/// The words of a key and of an entry.
+const KEY_WORDS: usize = size_of::<FlowKey>() / 8;
+const ENTRY_WORDS: usize = size_of::<FlowEntry>() / 8;
+
+/// Reads an entry or a key word by word.
 ///
 /// # Safety
 /// The pointer must be valid for reads.
 #[inline(always)]
-unsafe fn load<T>(from: *const T) -> [u64; 5] {
-    const { assert!(size_of::<T>() == 40 && align_of::<T>() == 8) };
-    let from = from.cast::<u64>();
-    // SAFETY: the caller guarantees that the five words are readable.
-    let word = |index| unsafe { from.add(index).read_volatile() };
-    [word(0), word(1), word(2), word(3), word(4)]
+unsafe fn load<T, const WORDS: usize>(from: *const T) -> [u64; WORDS] {
+    const { assert!(size_of::<T>() == 8 * WORDS && align_of::<T>() == 8) };
+    let mut words = [0; WORDS];
+    for (index, word) in words.iter_mut().enumerate() {
+        // SAFETY: the caller guarantees that the words are readable.
+        *word = unsafe { from.cast::<u64>().add(index).read_volatile() };
+    }
+    words
 }
 
-/// Writes an entry or a key as five words.
+/// Writes an entry or a key word by word.
 ///
 /// # Safety
 /// The pointer must be valid for writes.
 #[inline(always)]
-unsafe fn store<T>(to: *mut T, words: [u64; 5]) {
-    const { assert!(size_of::<T>() == 40 && align_of::<T>() == 8) };
+unsafe fn store<T, const WORDS: usize>(to: *mut T, words: [u64; WORDS]) {
+    const { assert!(size_of::<T>() == 8 * WORDS && align_of::<T>() == 8) };
     for (index, word) in words.into_iter().enumerate() {
-        // SAFETY: the caller guarantees that the five words are writable.
+        // SAFETY: the caller guarantees that the words are writable.
         unsafe { to.cast::<u64>().add(index).write_volatile(word) };
     }
 }
@@ -145,8 +152,9 @@ impl Set {
 
     #[inline(always)]
     fn flow(&self, position: usize) -> *mut HalfOpenFlow {
-        // SAFETY: callers pass a position below `SET_FLOWS`, so the pointer is within the set.
-        unsafe { (&raw mut (*self.at).flows).cast::<HalfOpenFlow>().add(position) }
+        // LLVM may compute the pointer before it has tested whether there is a position.
+        // SAFETY: the mask keeps the pointer within the set.
+        unsafe { (&raw mut (*self.at).flows).cast::<HalfOpenFlow>().add(below::<SET_FLOWS>(position)) }
     }
 
     #[inline(always)]
@@ -171,7 +179,7 @@ impl Set {
     #[inline(always)]
     fn has_key(&self, position: usize) -> bool {
         // SAFETY: `flow` returns a pointer into the set.
-        let stored = unsafe { load(&raw const (*self.flow(position)).key) };
+        let stored: [u64; KEY_WORDS] = unsafe { load(&raw const (*self.flow(position)).key) };
         // Compare in a loop, because for arrays LLVM would call a function that compares bytes.
         let mut word = 0;
         while word < stored.len() {
@@ -231,7 +239,7 @@ impl Set {
             (&raw mut (*self.at).tags).cast::<u16>().add(position).write_volatile(self.tag);
             let flow = self.flow(position);
             store(&raw mut (*flow).key, self.words);
-            store(&raw mut (*flow).entry, load(entry));
+            store::<_, ENTRY_WORDS>(&raw mut (*flow).entry, load(entry));
             let count = match (*self.at).count.wrapping_add(1) {
                 0 => 1,
                 count => count,
@@ -301,7 +309,7 @@ pub(crate) fn find(header: &Header, key: &FlowKey) -> Option<(FlowEntry, *mut Fl
                     return None;
                 }
                 // SAFETY: `FlowEntry` has the same size, and consists of integers that are valid for any bit pattern.
-                return Some((core::mem::transmute::<[u64; 5], FlowEntry>(words), entry));
+                return Some((core::mem::transmute::<[u64; ENTRY_WORDS], FlowEntry>(words), entry));
             }
         }
         candidates = candidates.rest();
@@ -324,7 +332,7 @@ pub(crate) fn change(
         return false;
     }
     let position = set.position();
-    // SAFETY: the pointer is within the set. Without the lock, other CPUs write only timestamps and the stale flag.
+    // SAFETY: the pointer is within the set. Without the lock, other CPUs write only single fields.
     let known = position.map(|position| unsafe { &mut (*set.flow(position)).entry });
     let seen_ms = known.as_ref().map_or(0, |entry| entry.last_seen_ms);
     let changed = change(known);

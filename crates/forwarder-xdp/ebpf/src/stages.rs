@@ -91,23 +91,23 @@ fn tail_call<H: Hook>(ctx: &H, counters: &mut CpuCounters, stage: u32) -> u32 {
     H::FAULT
 }
 
-/// Masks `index` to below 16 for the verifier. LLVM knows that an enum's discriminant is small, and would drop an
+/// Masks `index` to below `N`, a power of two, for the verifier. LLVM knows that an enum's discriminant is small, and would drop an
 /// ordinary mask.
 #[inline(always)]
-fn below_16(index: usize) -> usize {
+pub(crate) fn below<const N: usize>(index: usize) -> usize {
     let mut index = index;
     // SAFETY: the assembly only does arithmetic.
     unsafe {
-        asm!("{0} &= 15", inout(reg) index, options(pure, nomem, nostack, preserves_flags));
+        asm!("{0} &= {1}", inout(reg) index, const N - 1, options(pure, nomem, nostack, preserves_flags));
     }
     index
 }
 
-const _: () = assert!(OUTCOME_COUNTERS == 16 && DROP_REASONS == 16);
+const _: () = assert!(OUTCOME_COUNTERS.is_power_of_two() && DROP_REASONS.is_power_of_two());
 
 #[inline(always)]
 fn count(counters: &mut CpuCounters, outcome: Outcome) {
-    if let Some(counter) = counters.outcomes.get_mut(below_16(outcome as usize)) {
+    if let Some(counter) = counters.outcomes.get_mut(below::<OUTCOME_COUNTERS>(outcome as usize)) {
         *counter = counter.wrapping_add(1);
     }
 }
@@ -174,7 +174,7 @@ fn pair_stats(pair: &Pair) -> Option<*mut BackendStats> {
 
 #[inline(always)]
 fn drop<H: Hook>(counters: &mut CpuCounters, reason: usize) -> u32 {
-    if let Some(counter) = counters.drops.get_mut(below_16(reason)) {
+    if let Some(counter) = counters.drops.get_mut(below::<DROP_REASONS>(reason)) {
         *counter = counter.wrapping_add(1);
     }
     H::DROP

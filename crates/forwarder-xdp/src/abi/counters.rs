@@ -8,7 +8,7 @@ pub const OUTCOME_COUNTERS: usize = 16;
 pub const HANDOFFS_REMOTE: usize = OUTCOME_COUNTERS - 1;
 const _: () = assert!(OUTCOMES <= HANDOFFS_REMOTE);
 /// The number of drop counters. They are indexed by `phalanx_forwarder::Drop`.
-pub const DROP_REASONS: usize = 16;
+pub const DROP_REASONS: usize = 32;
 
 /// The counters of one CPU.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -106,6 +106,8 @@ pub mod drops {
     pub const NOT_JOINED: usize = 13;
     /// The client is not among the service's allowed sources.
     pub const SOURCE_NOT_ALLOWED: usize = 14;
+    /// `Drop::ForeignReply`.
+    pub const FOREIGN_REPLY: usize = 16;
     /// The frame has too little headroom for the outer headers.
     pub const TRANSMIT: usize = 10;
 }

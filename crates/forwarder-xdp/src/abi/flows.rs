@@ -87,7 +87,7 @@ pub struct RawEvent {
     pub requester: u32,
 }
 
-const _: () = assert!(size_of::<RawEvent>() == 88);
+const _: () = assert!(size_of::<RawEvent>() == 104);
 
 /// A value of [`RawEvent::kind`]: the reply to one of this member's echoes has arrived.
 pub const EVENT_ECHO: u8 = 255;
@@ -123,9 +123,11 @@ pub struct Change {
     /// The entry's backend, for PUT and MERGE.
     pub backend: u32,
     /// The entry's flags, for PUT and MERGE.
-    pub flags: u16,
+    pub flags: u8,
     /// The entry's state, for MERGE.
-    pub state: u16,
+    pub state: u8,
+    /// The entry's block, for PUT and MERGE.
+    pub block: u16,
 }
 
 const _: () = assert!(size_of::<Change>() == 80);
@@ -158,6 +160,7 @@ impl Change {
             backend: 0,
             flags: 0,
             state: 0,
+            block: 0,
         }
     }
 
@@ -180,8 +183,9 @@ impl Change {
             reported_ms: entry.last_reported_ms,
             passed_ms: entry.last_passed_ms,
             backend: entry.backend.0,
-            flags: entry.flags.0.into(),
-            state: entry.state.into(),
+            flags: entry.flags.0,
+            state: entry.state,
+            block: entry.position.block,
         }
     }
 }
@@ -207,7 +211,7 @@ pub mod change {
     /// Like [`REMOVE`], but only if both the creation time and the update counter match.
     pub const REMOVE_VERSION: u32 = 9;
     /// Stores a record that is not half-open, if the flow is new or the record is a later update of its entry. In any
-    /// other case nothing changes, and the daemon compares the two.
+    /// other case at most the block advances, and the daemon compares the two.
     pub const MERGE: u32 = 10;
     /// Moves a young flow to the main flow table and reports it, if its creation time and update counter match.
     pub const RELEASE: u32 = 11;
@@ -218,8 +222,10 @@ pub mod change {
     /// Removes the source from the source index, if that names the flow and the flow's record does not have the source.
     pub const PRUNE_SOURCE: u32 = 14;
     /// Removes the flow from the half-open table if the main flow table has the same connection, whose entry gets the
-    /// server's FIN. It follows a [`MERGE`] at once, because the client may acknowledge that FIN at any moment.
+    /// server's FIN and the position. It follows a [`MERGE`] at once, because the client may acknowledge that FIN at any moment.
     pub const PROMOTE: u32 = 15;
+    /// Makes the entry's block unknown.
+    pub const FORGET_BLOCK: u32 = 16;
 }
 
 /// The maximum number of changes in one run of [`APPLY`](super::APPLY).
@@ -230,7 +236,7 @@ impl Change {
     /// Returns the change as bytes, in native byte order.
     pub fn to_bytes(self) -> [u8; size_of::<Self>()] {
         // SAFETY: `Self` is `#[repr(C)]` and consists of integers without implicit padding: 40 + 2 × 4 + 2 × 8 + 3 × 4
-        // + 2 × 2 bytes.
+        // + 2 + 2 bytes.
         unsafe { core::mem::transmute(self) }
     }
 }

@@ -107,6 +107,10 @@ macro_rules! delegate_flow_table {
             self.$engine.protect(versions);
         }
 
+        fn forget_blocks(&self, keys: &[phalanx_flow::FlowKey]) {
+            self.$engine.forget_blocks(keys);
+        }
+
         fn set_stale(&self, keys: &[phalanx_flow::FlowKey], stale: bool) {
             self.$engine.set_stale(keys, stale);
         }

@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 use std::time::Duration;
 
 use phalanx_flow::entry::{long_ago, low};
+use phalanx_flow::position::Position;
 use phalanx_flow::source_nat::number_of;
 use phalanx_flow::{
     BackendId, BackendIndex, FlowEntry, FlowFlags, FlowKey, FlowState, Method, Record, Version,
@@ -46,6 +47,7 @@ pub fn entry_of(record: &Record, backend: BackendIndex, now_ms: u64) -> FlowEntr
         flags: record.flags.with(FlowFlags::LOCAL, false),
         token: 0,
         requester: phalanx_flow::MemberId(0),
+        position: Position::in_block(record.block),
     }
 }
 
@@ -59,6 +61,7 @@ pub fn record_of(key: &FlowKey, entry: &FlowEntry, backend: BackendId, now_ms: u
         state: entry.flow_state(),
         flags: entry.flags,
         idle_ms: u32::try_from(now_ms.saturating_sub(entry.last_seen_ms)).unwrap_or(u32::MAX),
+        block: entry.position.block,
     }
 }
 

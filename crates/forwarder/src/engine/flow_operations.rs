@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use phalanx_flow::position::UNKNOWN_BLOCK;
 use phalanx_flow::{BackendId, BackendIndex, FlowEntry, FlowFlags, FlowKey, Record, flow_hash};
 
 use super::entry::{entry_of, is_confirmed, is_replaced};
@@ -60,6 +61,9 @@ impl Engine {
                 if is_confirmed(current, record) {
                     current.flags = current.flags.with(FlowFlags::STALE, false);
                 }
+                if current.created_at == record.created_at {
+                    current.position.advance_to(record.block);
+                }
                 return Upserted::Stale;
             }
             entry.last_seen_ms = entry.last_seen_ms.max(current.last_seen_ms);
@@ -67,6 +71,7 @@ impl Engine {
                 entry.last_passed_ms = current.last_passed_ms;
             }
             entry.keep_server_fin(current);
+            entry.keep_position(current);
             is_new = false;
         }
         // The flow cache is usually empty, and a lookup would cost another hash.
@@ -142,6 +147,13 @@ impl Engine {
     pub fn set_stale(&self, keys: &[FlowKey], stale: bool) {
         for key in keys {
             self.with_entry(key, |entry| entry.flags = entry.flags.with(FlowFlags::STALE, stale));
+        }
+    }
+
+    /// Makes the flows' blocks unknown. See [`crate::FlowTable::forget_blocks`].
+    pub fn forget_blocks(&self, keys: &[FlowKey]) {
+        for key in keys {
+            self.with_entry(key, |entry| entry.position.block = UNKNOWN_BLOCK);
         }
     }
 

@@ -133,6 +133,9 @@ impl<'a> View<'a, '_> {
         self.with_shard(|shard, hash| {
             if let Some(entry) = shard.get_mut(hash, &packet.key) {
                 (entry.last_seen_ms, entry.last_passed_ms) = (now_ms, low(now_ms));
+                if source != 0 {
+                    entry.position.note_client(packet);
+                }
                 if is_owner_report_due {
                     entry.last_reported_ms = low(now_ms);
                 }
@@ -164,6 +167,14 @@ impl Tables for View<'_, '_> {
 
     fn is_settled(&self) -> bool {
         self.plan().plan.is_settled
+    }
+
+    fn checks_replies(&self) -> bool {
+        self.plan().plan.checks_replies
+    }
+
+    fn cookie(&self) -> u64 {
+        self.plan().plan.handoff.cookie
     }
 
     fn replicate_after_ms(&self) -> u32 {
@@ -271,10 +282,6 @@ impl Tables for View<'_, '_> {
 }
 
 impl SourceTables for View<'_, '_> {
-    fn cookie(&self) -> u64 {
-        self.plan().plan.handoff.cookie
-    }
-
     fn source_pool(&self, service: u32) -> SourcePool {
         self.plan().source_pool(service)
     }
@@ -538,9 +545,9 @@ impl Engine {
                     shard.cache.put(decision.key, decision.entry);
                     Put::Done
                 }
-                Action::NoteServerFin => {
+                Action::NoteReply => {
                     if let Some(entry) = shard.get_mut(decision.hash, &decision.key) {
-                        entry.keep_server_fin(&decision.entry);
+                        entry.store_reply_notes(&decision.entry);
                     }
                     Put::Done
                 }

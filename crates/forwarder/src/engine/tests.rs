@@ -34,6 +34,7 @@ fn record(line: &str, state: FlowState, idle_ms: u32) -> Record {
         state,
         flags: FlowFlags(0),
         idle_ms,
+        block: 0,
     }
 }
 

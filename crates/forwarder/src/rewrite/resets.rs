@@ -1,6 +1,6 @@
 //! The segments that end a connection at its server, and the probe that makes a silent client send one.
 //!
-//! No record stores sequence numbers. Any segment of the client has those for both RSTs.
+//! No record is sure to have the current sequence numbers. Any segment of the client has those for both RSTs.
 
 use phalanx_flow::encap::{BareSegment, bare_segment_length, write_bare_segment};
 use phalanx_flow::packet::{HEADROOM, Link, Packet, parse, tcp_flags};
@@ -12,9 +12,10 @@ use super::{CopySink, Offload, Processor, Sink, with_headroom};
 ///
 /// It is a SYN-ACK, because Linux's connection tracking passes one whatever its sequence numbers are. It takes a bare ACK
 /// outside the window for invalid, and a SYN for a new connection, which a NAT router or a firewall then drops.
-pub fn reset_probe(flow: &FlowKey) -> BareSegment {
+/// A client without a socket answers with a RST whose sequence number is `acknowledgment`.
+pub fn reset_probe(flow: &FlowKey, acknowledgment: u32) -> BareSegment {
     let flags = tcp_flags::SYN | tcp_flags::ACK;
-    BareSegment { key: flow.reversed(), sequence: 0, acknowledgment: 0, flags }
+    BareSegment { key: flow.reversed(), sequence: 0, acknowledgment, flags }
 }
 
 /// Builds the IP packet of a segment.

@@ -18,6 +18,9 @@ pub(super) const BIT_CACHE: u8 = 1;
 /// Bit 1 of an item's fourth byte: the member that replies to an idle query has no record.
 const BIT_ABSENT: u8 = 2;
 
+/// The position of the record's block in an item, whose last field it is.
+const BLOCK_AT: usize = 62;
+
 pub(super) fn encode_items(
     bytes: &mut Vec<u8>,
     number: u64,
@@ -87,6 +90,7 @@ pub(super) struct Fields {
     created_at: u64,
     update: u32,
     idle_ms: u32,
+    block: u16,
 }
 
 #[inline]
@@ -101,6 +105,7 @@ fn encode_item(item: &Item, index: u16) -> [u8; ITEM_LEN] {
         created_at: 0,
         update: 0,
         idle_ms: 0,
+        block: 0,
     };
     let of_record = |kind, record: &Record, bits| Fields {
         kind,
@@ -112,6 +117,7 @@ fn encode_item(item: &Item, index: u16) -> [u8; ITEM_LEN] {
         created_at: record.created_at,
         update: record.update,
         idle_ms: record.idle_ms,
+        block: record.block,
     };
     let fields = match *item {
         Item::Associate { ref record, cache } => {
@@ -147,6 +153,7 @@ fn encode_item(item: &Item, index: u16) -> [u8; ITEM_LEN] {
     bytes[58..60].copy_from_slice(&key.destination_port);
     bytes[60] = key.protocol;
     bytes[61] = key.family;
+    bytes[BLOCK_AT..].copy_from_slice(&fields.block.to_le_bytes());
     bytes
 }
 
@@ -208,7 +215,11 @@ impl Fields {
         if bits & !allowed_bits != 0 {
             return Err(CodecError::Unknown("item"));
         }
-        Ok(Self { kind, state, flags, bits, backend, token, created_at, update, idle_ms })
+        let block = u16::from_le_bytes([bytes[BLOCK_AT], bytes[BLOCK_AT + 1]]);
+        if block != 0 && !matches!(kind, ASSOCIATE | CACHE_FILL) {
+            return Err(CodecError::Unknown("item"));
+        }
+        Ok(Self { kind, state, flags, bits, backend, token, created_at, update, idle_ms, block })
     }
 
     #[inline]
@@ -221,6 +232,7 @@ impl Fields {
             state: FlowState::from_u8(self.state).ok_or(CodecError::Unknown("flow state"))?,
             flags: FlowFlags(self.flags & (FlowFlags::RECOVERED | FlowFlags::DORMANT | FlowFlags::EVICTED)),
             idle_ms: self.idle_ms,
+            block: self.block,
         })
     }
 }
@@ -240,9 +252,6 @@ pub(super) fn key_of(bytes: &[u8; ITEM_LEN]) -> Result<FlowKey, CodecError> {
         family: reader.byte()?,
         reserved: [0; 2],
     };
-    if reader.take()? != [0; 2] {
-        return Err(CodecError::Unknown("item"));
-    }
     if matches!(key.family, 4 | 6) { Ok(key) } else { Err(CodecError::Unknown("address family")) }
 }
 

@@ -6,8 +6,8 @@ use super::*;
 use crate::testing::{backend, key, record};
 
 fn any_record() -> impl Strategy<Value = Record> {
-    (any::<(u16, u8, u64, u32, u32)>(), 0u8..4, any::<u8>()).prop_map(
-        |((n, to, created_at, update, idle_ms), state, flags)| Record {
+    (any::<(u16, u8, u64, u32, u32, u16)>(), 0u8..4, any::<u8>()).prop_map(
+        |((n, to, created_at, update, idle_ms, block), state, flags)| Record {
             key: key(n),
             backend: backend(to),
             created_at,
@@ -15,6 +15,7 @@ fn any_record() -> impl Strategy<Value = Record> {
             state: FlowState::from_u8(state).unwrap(),
             flags: FlowFlags(flags & (FlowFlags::RECOVERED | FlowFlags::DORMANT | FlowFlags::EVICTED)),
             idle_ms,
+            block,
         },
     )
 }

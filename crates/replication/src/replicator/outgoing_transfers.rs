@@ -5,6 +5,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use phalanx_flow::position::UNKNOWN_BLOCK;
 use phalanx_flow::{MemberId, Record};
 
 use super::aged;
@@ -68,12 +69,15 @@ impl Chunk {
         (0_u16..).zip(self.records()).filter(|(index, _)| !refused.contains(index)).map(|(_, record)| record)
     }
 
-    fn encode(&self, id: u64, now: Instant) -> Vec<u8> {
+    fn encode(&self, id: u64, now: Instant, carries_blocks: bool) -> Vec<u8> {
         let Table { records, at, cache } = &*self.table;
         let passed_ms = aged(0, *at, now);
         let records = self.indexes.iter().map(|index| {
             let mut record = records[*index as usize];
             record.idle_ms = record.idle_ms.saturating_add(passed_ms);
+            if !carries_blocks {
+                record.block = UNKNOWN_BLOCK;
+            }
             (record, *cache)
         });
         encode_chunk(id, records)
@@ -195,6 +199,7 @@ impl Transfer {
         pace: &mut Pacer,
         next_id: &mut u64,
         ended: &CreationTimes,
+        carries_blocks: bool,
     ) -> Option<Encoded> {
         if let Some(&id) = self.resend.first() {
             let chunk = self.inflight.get(&id)?;
@@ -202,7 +207,7 @@ impl Transfer {
                 return None;
             }
             self.resend.remove(&id);
-            return Some(Encoded { bytes: chunk.encode(id, now), records: chunk.len() });
+            return Some(Encoded { bytes: chunk.encode(id, now, carries_blocks), records: chunk.len() });
         }
         // Loop, because all remaining flows of a transfer table may have ended.
         while self.wants_to_send() && pace.take(now, pace.chunk().min(self.available())) {
@@ -210,7 +215,7 @@ impl Transfer {
             let id = *next_id;
             *next_id += 1;
             self.sent += chunk.len();
-            let encoded = Encoded { bytes: chunk.encode(id, now), records: chunk.len() };
+            let encoded = Encoded { bytes: chunk.encode(id, now, carries_blocks), records: chunk.len() };
             self.inflight.insert(id, chunk);
             return Some(encoded);
         }

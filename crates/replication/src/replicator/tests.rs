@@ -375,6 +375,25 @@ fn older_or_recovered_record_never_replaces_one_from_a_syn() {
 }
 
 #[test]
+fn block_is_replicated_only_if_both_members_carry_blocks() {
+    for (without, expected) in [(None, 77), (Some(1), 0), (Some(2), 0)] {
+        let mut world = World::new(&[1, 2]);
+        if let Some(id) = without {
+            world.node(id).replicator.set_carries_blocks(false);
+        }
+        let batched = world.flow_of(1, 2);
+        let transferred = (batched + 1..).find(|&n| world.holders(n) == [1, 2]).unwrap();
+        let now = world.now;
+        world.node(1).replicator.resend(now, Record { block: 77, ..record(batched, 1) });
+        let holders = [(MemberId(2), vec![Record { block: 77, ..record(transferred, 1) }])].into();
+        world.send(1, TransferPlan { holders, ..TransferPlan::default() });
+        world.exchange();
+        let blocks = [batched, transferred].map(|n| world.record(2, n).unwrap().block);
+        assert_eq!(blocks, [expected; 2], "{without:?}");
+    }
+}
+
+#[test]
 fn a_flow_that_enters_through_its_backup_outlives_the_idle_timeout() {
     let outcome = |packet_at_backup: bool| {
         let mut world = World::new(&[1, 2]);

@@ -1,7 +1,7 @@
 //! Faults that are planted around the packet decision.
 
 use phalanx_flow::decide::{Action, Began, Decision, Outcome, Tables as _};
-use phalanx_flow::packet::{Packet, PacketKind};
+use phalanx_flow::packet::{Packet, PacketKind, tcp_flags};
 use phalanx_flow::rules::{MAX_HAND_OFFS, PacketContext, decide_into};
 use phalanx_flow::{Arrival, FlowEntry, FlowEventKind, Record, Verdict};
 use phalanx_forwarder::engine::Engine;
@@ -97,6 +97,12 @@ pub(crate) fn decide_with_fault(
             engine.upsert_cache(&learned);
             decision
         }
+        (Fault::NoSteps, _) => match rule(arrival) {
+            step if step.action == Action::NoteReply && packet.tcp_flags() == tcp_flags::ACK => {
+                Decision { verdict: Verdict::ToClient, ..step }
+            }
+            decision => decision,
+        },
         (Fault::ServersIgnored, _) => match rule(arrival) {
             withheld if withheld.event == Some(FlowEventKind::Refused) => {
                 Decision { verdict: Verdict::ToClient, ..withheld }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use phalanx_flow::Arrival;
 use phalanx_forwarder::NatReply;
 
+use super::byte_streams::Numbers;
 use super::source_nat::{Segment, Source};
 use super::{catalog_driver, coordination};
 
@@ -44,6 +45,17 @@ pub struct Packet {
     pub path: Vec<u16>,
     /// The source that source NAT has given it.
     pub source: Option<Source>,
+    /// Its TCP numbers.
+    pub(super) numbers: Numbers,
+    /// The bytes of the client that the server has once the packet arrives.
+    pub(super) bytes: u64,
+}
+
+impl Packet {
+    /// A packet that leaves its sender, without data.
+    pub(super) const fn new(flow: usize, life: u32, kind: Kind, sequence: u32, numbers: Numbers) -> Self {
+        Self { flow, life, kind, sequence, path: Vec::new(), source: None, numbers, bytes: 0 }
+    }
 }
 
 /// A backend's reply, which goes directly to the client (DSR), or with NAT through a member.
@@ -201,6 +213,11 @@ pub(crate) enum Event {
         node: usize,
         segment: Segment,
         arrival: Arrival,
+    },
+    /// A server retransmits data that the members have dropped.
+    ServerRetransmits {
+        segment: Segment,
+        tries: u32,
     },
     /// A server sends data to a source address.
     ServerSends {

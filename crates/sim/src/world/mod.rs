@@ -2,6 +2,7 @@
 
 mod apply_changes;
 mod backend_verdicts;
+mod byte_streams;
 mod catalog_daemon;
 mod catalog_driver;
 pub mod catalog_history;
@@ -430,6 +431,7 @@ impl World {
             Event::ServerSends { backend, source, flow, life } => {
                 self.server_sends(backend, source, flow, life)
             }
+            Event::ServerRetransmits { segment, tries } => self.server_retransmits(segment, tries),
             Event::Retry { flow, life } => self.retry(flow, life),
             Event::IcmpTurn => self.icmp_turn(),
             Event::Client { flow, token } => self.client(flow, token),

@@ -13,9 +13,6 @@ use super::node::backend_number;
 use super::source_nat::{Segment, Source, Stray};
 use super::traffic::{Flow, Phase};
 
-/// The sequence number of every server's FIN.
-pub(super) const SERVER_FIN: u32 = 0x5000_0000;
-
 /// The sequence numbers that mark a client's packet as the ACK of the server's FIN, and as a forgery.
 pub(super) const LAST_ACK: u32 = u32::MAX;
 pub(super) const FORGED: u32 = u32::MAX - 1;
@@ -77,6 +74,12 @@ pub struct SourceCounts {
     pub lingering: u64,
     /// Open connections whose clients were still waiting for an answer at the end of the run.
     pub hanging: u64,
+    /// Segments that met the record of another client, whether or not they passed.
+    pub collisions: u64,
+    /// Segments that were dropped because they did not fit the record of their own connection.
+    pub dropped_replies: u64,
+    /// Open connections whose servers' data were still being dropped at the end of the run.
+    pub silenced: u64,
     /// Connections that broke outside a partition or a pause: \[avoidably, unavoidably\].
     pub broken_outside_partitions: [u64; 2],
 }
@@ -94,7 +97,7 @@ impl World {
     }
 
     /// Whether the segment is from a socket behind a SYN proxy whose connection has ended, or has rightly lost its record.
-    pub(crate) fn is_hidden_leftover(&self, segment: &Segment) -> bool {
+    pub(super) fn is_hidden_leftover(&self, segment: &Segment) -> bool {
         let flow = &self.flows[segment.flow];
         self.firewall(segment.backend) == Some(Firewall::SynProxy)
             && (flow.life != segment.life || !flow.is_live() || flow.lost || flow.excused)
@@ -113,7 +116,7 @@ impl World {
             None if has_socket => ACK,
             None | Some(Firewall::SynProxy) => SYN | ACK,
         };
-        let stray = Stray { flags, answers_probe: true };
+        let stray = Stray::ProbeAnswer(flags);
         self.send_stray(backend, to, self.by_key[&record.key], stray, sequence);
     }
 
@@ -130,13 +133,7 @@ impl World {
             flow.stop_waiting();
             self.backends[backend].connections.remove(&flow.key);
             self.backends[backend].sockets.remove(&source);
-            self.send_stray(
-                backend,
-                source,
-                number,
-                Stray { flags: RST | ACK, answers_probe: false },
-                SERVER_FIN,
-            );
+            self.send_stray(backend, source, number, Stray::Abort(RST | ACK), 0);
         }
     }
 
@@ -152,7 +149,7 @@ impl World {
     pub(super) fn forge_replies_to(&mut self, backend: usize, source: Source, flow: usize) {
         for flags in [ACK, FIN | ACK, RST, RST | ACK] {
             let sequence = self.extras.random();
-            self.send_stray(backend, source, flow, Stray { flags, answers_probe: false }, sequence);
+            self.send_stray(backend, source, flow, Stray::Forged(flags), sequence);
         }
     }
 
@@ -167,7 +164,10 @@ impl World {
 
     fn send_stray(&mut self, backend: usize, to: Source, flow: usize, stray: Stray, sequence: u32) {
         let life = self.flows[flow].life;
-        self.send_segment(Segment { flow, life, backend, to, sequence, reply: None, stray: Some(stray) });
+        self.send_segment(Segment {
+            stray: Some(stray),
+            ..Segment::new(flow, life, (backend, to), sequence, None)
+        });
     }
 
     /// Completes the counts at the end of a run.
@@ -183,6 +183,8 @@ impl World {
             closed: closed().count() as u64,
             lingering: closed().filter(lingers).count() as u64,
             hanging: hanging.count() as u64,
+            silenced: (0..self.flows.len()).filter(|flow| is_long_ago(self.silenced_since(*flow))).count()
+                as u64,
             ..self.source_counts
         }
     }

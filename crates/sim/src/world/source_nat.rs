@@ -8,16 +8,17 @@ use std::time::Duration;
 use phalanx_flow::key::TCP;
 use phalanx_flow::nat::Endpoint;
 use phalanx_flow::packet::{PacketKind, tcp_flags};
-use phalanx_flow::{Arrival, BackendIndex, FlowKey, FlowState, Verdict};
+use phalanx_flow::{Arrival, BackendIndex, FlowEventKind, FlowKey, FlowState, Verdict};
 use phalanx_forwarder::FlowTable as _;
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 
 use super::World;
+use super::byte_streams::{Numbers, PAYLOAD};
 use super::event::{Event, Kind, Packet, Reply};
 use super::node::backend_id;
 use super::router::mix;
-use super::server_behaviour::{Firewall, SERVER_FIN};
+use super::server_behaviour::Firewall;
 use super::traffic::Profile;
 use crate::faults::Fault;
 
@@ -57,13 +58,30 @@ pub struct Segment {
     /// `None` for data and challenge ACKs, which answer nothing.
     pub(super) reply: Option<Reply>,
     pub(super) stray: Option<Stray>,
+    /// Its TCP numbers, which it gets when it is sent.
+    pub(super) numbers: Numbers,
 }
 
-/// A segment that has no client's bytes, and that clients ignore: a forgery, a server's abort, or the answer to a probe.
+impl Segment {
+    /// A segment of a backend to a source.
+    pub(super) fn new(
+        flow: usize,
+        life: u32,
+        (backend, to): (usize, Source),
+        sequence: u32,
+        reply: Option<Reply>,
+    ) -> Self {
+        Self { flow, life, backend, to, sequence, reply, stray: None, numbers: Numbers::default() }
+    }
+}
+
+/// A segment that has no client's bytes, and that clients ignore. Each kind has its TCP flags.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Stray {
-    pub(super) flags: u8,
-    pub(super) answers_probe: bool,
+pub(super) enum Stray {
+    Forged(u8),
+    /// The RST of a server that ends its connection.
+    Abort(u8),
+    ProbeAnswer(u8),
 }
 
 impl World {
@@ -94,7 +112,7 @@ impl World {
             (Kind::Syn, _) if is_ignoring && !is_own => return false,
             (Kind::Syn, _) if firewall == Some(Firewall::Rejecting) => {
                 let reply = Some(Reply::Refusal);
-                self.send_segment(Segment { flow, life, backend, to: source, sequence, reply, stray: None });
+                self.send_segment(Segment::new(flow, life, (backend, source), sequence, reply));
                 return false;
             }
             // The proxy answers, and only its own handshake with the server then meets an open socket.
@@ -108,27 +126,11 @@ impl World {
                 let occupied = &mut self.flows[flow].occupied;
                 *occupied = occupied.saturating_add(u8::from(packet.kind == Kind::Syn));
                 let Socket { flow, life, .. } = other;
-                self.send_segment(Segment {
-                    flow,
-                    life,
-                    backend,
-                    to: source,
-                    sequence: 0,
-                    reply: None,
-                    stray: None,
-                });
+                self.send_segment(Segment::new(flow, life, (backend, source), 0, None));
                 return false;
             }
             (Kind::Syn, _) if refusal.is_some() && !is_own => {
-                self.send_segment(Segment {
-                    flow,
-                    life,
-                    backend,
-                    to: source,
-                    sequence,
-                    reply: refusal,
-                    stray: None,
-                });
+                self.send_segment(Segment::new(flow, life, (backend, source), sequence, refusal));
                 return false;
             }
             (Kind::Syn, _) if is_current && !is_own => {
@@ -138,15 +140,7 @@ impl World {
             (Kind::Rst, _) if is_own => drop(sockets.remove(&source)),
             (Kind::Syn | Kind::Rst, _) => {}
             _ if !is_own => {
-                self.send_segment(Segment {
-                    flow,
-                    life,
-                    backend,
-                    to: source,
-                    sequence,
-                    reply: Some(Reply::Reset),
-                    stray: None,
-                });
+                self.send_segment(Segment::new(flow, life, (backend, source), sequence, Some(Reply::Reset)));
                 return false;
             }
             _ if is_current && self.flows[flow].established.is_none() => {
@@ -188,15 +182,7 @@ impl World {
         if !self.ending
             && self.backends[backend].sockets.get(&source) == Some(&Socket { flow, life, until: None })
         {
-            self.send_segment(Segment {
-                flow,
-                life,
-                backend,
-                to: source,
-                sequence: 0,
-                reply: None,
-                stray: None,
-            });
+            self.send_segment(Segment::new(flow, life, (backend, source), 0, None));
             self.schedule_push(backend, source, flow, life);
         }
     }
@@ -209,6 +195,7 @@ impl World {
 
     /// Routes a backend's segment to an arbitrary member.
     pub(super) fn send_segment(&mut self, segment: Segment) {
+        let segment = Segment { numbers: self.server_numbers(&segment), ..segment };
         let node = self.next_hops.choose(&mut self.extras).copied();
         if let Some(node) = node.filter(|node| !self.nodes[*node].is_unplugged) {
             let late = self.latency();
@@ -218,7 +205,7 @@ impl World {
 
     pub(super) fn segment_at_member(&mut self, node: usize, segment: Segment, arrival: &Arrival) {
         let Some(forwarder) = self.nodes[node].forwarder.clone() else { return };
-        let Segment { flow, life, backend, to, sequence, reply, stray } = segment;
+        let Segment { flow, life, backend, to, sequence, reply, stray, .. } = segment;
         let mut decision = forwarder.decide(&self.parsed_segment(&segment), arrival);
         if self.settings.fault == Some(Fault::LateSynAckReset)
             && (reply, decision.verdict) == (Some(Reply::SynAck), Verdict::ToClient)
@@ -235,21 +222,27 @@ impl World {
                 format!("m{} has {segment:?}: {:?}, {:?}", node + 1, decision.verdict, decision.action)
             });
         }
+        if decision.event == Some(FlowEventKind::Misfit) && stray.is_none() {
+            match self.by_key[&decision.key] {
+                client if client == flow => self.segment_dropped(segment),
+                client => self.note_collision(&segment, client),
+            }
+        }
         match decision.verdict {
             Verdict::ToClient | Verdict::Reset(_) if stray.is_some() => {}
             Verdict::ToClient => match self.by_key[&decision.key] {
+                // A bare RST has neither data nor the numbers of a living connection.
+                client if client != flow && reply == Some(Reply::Reset) => {}
                 client if client != flow => {
                     self.foreign_segments += 1;
-                    // The client's own connection never reaches the server.
-                    if self.is_hidden_leftover(&segment) {
-                        self.flows[client].lost = true;
-                    }
+                    self.note_collision(&segment, client);
                     self.log(|| format!("m{} gives flow {client} a foreign {segment:?}", node + 1));
                     self.check(|checker, world, findings| {
                         checker.on_foreign_segment(world, &segment, client, findings);
                     });
                 }
                 _ => {
+                    self.segment_delivered(&segment);
                     if let Some(reply) = reply {
                         let late = self.latency();
                         let source = Some(to);
@@ -269,12 +262,19 @@ impl World {
                 }
                 self.backends[backend].sockets.remove(&to);
                 if (self.flows[flow].backend, self.flows[flow].source) == (Some(backend), Some(to)) {
-                    let path = vec![node as u16];
-                    self.lose_source(&Packet { flow, life, kind: Kind::Ack, sequence, path, source: None });
+                    let packet = Packet::new(flow, life, Kind::Ack, sequence, Numbers::default());
+                    self.lose_source(&Packet { path: vec![node as u16], ..packet });
                 }
             }
             _ => {}
         }
+    }
+
+    /// Notes that a segment has met the record of another client.
+    fn note_collision(&mut self, segment: &Segment, client: usize) {
+        self.source_counts.collisions += 1;
+        // The client's own connection never reaches the server.
+        self.flows[client].lost |= self.is_hidden_leftover(segment);
     }
 
     /// Breaks the packet's connection, because the members no longer have its source.
@@ -298,25 +298,24 @@ impl World {
             protocol: TCP,
             ..client
         };
-        let initial = self.initial_sequence(segment.flow, segment.life);
+        let Numbers { sequence: tcp_sequence, acknowledgment: tcp_acknowledgment } = segment.numbers;
         let (flags, payload_length) = match segment.reply {
             Some(Reply::Rejection) => {
                 let error = phalanx_flow::packet::Packet::bare(key, PacketKind::IcmpError);
-                return phalanx_flow::packet::Packet { tcp_sequence: initial, is_rejection: true, ..error };
+                return phalanx_flow::packet::Packet { tcp_sequence, is_rejection: true, ..error };
             }
             Some(Reply::SynAck) => (tcp_flags::SYN | tcp_flags::ACK, 0),
             Some(Reply::Reset) => (tcp_flags::RST, 0),
             Some(Reply::Refusal) => (tcp_flags::RST | tcp_flags::ACK, 0),
             Some(Reply::Fin) => (tcp_flags::FIN | tcp_flags::ACK, 0),
-            Some(Reply::Ack) | None => segment.stray.map_or((tcp_flags::ACK, 100), |stray| (stray.flags, 0)),
-        };
-        let tcp_acknowledgment = match segment.stray {
-            None => initial.wrapping_add(1),
-            Some(stray) if stray.answers_probe => segment.sequence.wrapping_add(1),
-            Some(_) => !initial.wrapping_add(1),
+            Some(Reply::Ack) | None => match segment.stray {
+                Some(Stray::Forged(flags) | Stray::Abort(flags) | Stray::ProbeAnswer(flags)) => (flags, 0),
+                None if self.is_bare_ack(segment) => (tcp_flags::ACK, 0),
+                None => (tcp_flags::ACK, PAYLOAD),
+            },
         };
         phalanx_flow::packet::Packet {
-            tcp_sequence: if segment.reply == Some(Reply::Fin) { SERVER_FIN } else { segment.sequence },
+            tcp_sequence,
             tcp_acknowledgment,
             payload_length,
             ..phalanx_flow::packet::Packet::bare(key, PacketKind::Tcp { flags })

@@ -13,9 +13,10 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use super::World;
+use super::byte_streams::{ByteStreams, Numbers, PAYLOAD};
 use super::event::{Event, Kind, Packet, Reply};
 use super::node::{TCP_PORT, UDP_PORT, VIP_V4, VIP_V6};
-use super::server_behaviour::{AcceptQueue, FORGED, LAST_ACK, SERVER_FIN};
+use super::server_behaviour::{AcceptQueue, FORGED, LAST_ACK};
 use super::source_nat::{Segment, Socket, Source};
 use crate::forwarder::Sent;
 use crate::settings::pick;
@@ -34,6 +35,9 @@ const SYN_ACKS: u32 = 5;
 
 /// The interval between a downloading client's ACKs.
 const DOWNLOAD_ACK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The data packets of an [uploading](Profile::Uploading) client.
+const UPLOAD: u32 = 8;
 
 /// With affinity, the number of clients. A flow's client is its index modulo this number.
 pub(crate) const AFFINITY_CLIENTS: usize = 16;
@@ -66,6 +70,8 @@ pub enum Profile {
     Silent,
     /// Sends nothing after the handshake, while its server pushes data, as to a subscriber.
     Listening,
+    /// Uploads a few bursts, and then only listens behind a firewall that drops the members' probes.
+    Uploading,
     /// Sends a line and its FIN right after the handshake, without waiting for the server.
     Submitting,
     /// Sends UDP datagrams at this interval.
@@ -137,6 +143,8 @@ pub struct Flow {
     pub(super) occupied: u8,
     /// Its packets enter at the next site.
     pub(super) detoured: bool,
+    /// The bytes of each connection on its tuple, by its `life`.
+    pub(super) streams: BTreeMap<u32, ByteStreams>,
     /// The number of datagrams that reached a backend.
     heard: u32,
     sequence: u32,
@@ -253,6 +261,7 @@ impl World {
                 asked: BTreeSet::new(),
                 occupied: 0,
                 detoured: false,
+                streams: BTreeMap::new(),
                 heard: 0,
                 sequence: 0,
                 unanswered: None,
@@ -388,6 +397,7 @@ impl World {
             (Phase::Open, Profile::Vanishing(count)) if entry.sent > count => self.close(flow),
             (Phase::Open, Profile::Silent) if entry.sent > 2 => entry.phase = Phase::Over,
             (Phase::Open, Profile::Listening) => {}
+            (Phase::Open, Profile::Uploading) if entry.sent >= UPLOAD => {}
             (Phase::Open, _) => self.send_new(flow, Kind::Data),
             (Phase::HalfClosed, _) if self.ending => entry.phase = Phase::Over,
             (Phase::HalfClosed, Profile::Brief(_)) => {
@@ -473,6 +483,8 @@ impl World {
             if segment.acknowledgment == self.initial_sequence(flow, entry.life).wrapping_add(1) {
                 self.refuse_client(flow);
             }
+        } else if entry.profile == Profile::Uploading {
+            // Its firewall drops the probe.
         } else if matches!(entry.phase, Phase::Open | Phase::HalfClosed) && !entry.was_reset {
             self.send(flow, Kind::Ack, entry.sequence);
         }
@@ -493,7 +505,13 @@ impl World {
         let flow = self.by_key[key];
         let Flow { life, sequence, .. } = self.flows[flow];
         if self.initial_sequence(flow, life) == initial {
-            let packet = Packet { flow, life, kind: Kind::Syn, sequence, path: Vec::new(), source: None };
+            let packet = Packet::new(
+                flow,
+                life,
+                Kind::Syn,
+                sequence,
+                Numbers { sequence: initial, acknowledgment: 0 },
+            );
             self.push_in(Duration::ZERO, Event::AtMember { node, packet, arrival: Arrival::WIRE });
         }
     }
@@ -533,6 +551,7 @@ impl World {
 
     /// Sends a new packet that expects a reply.
     fn send_new(&mut self, flow: usize, kind: Kind) {
+        self.client_writes(flow, kind);
         let now = self.now;
         let entry = &mut self.flows[flow];
         entry.sequence += 1;
@@ -561,8 +580,9 @@ impl World {
     }
 
     pub(super) fn send(&mut self, flow: usize, kind: Kind, sequence: u32) {
-        let packet =
-            Packet { flow, life: self.flows[flow].life, kind, sequence, path: Vec::new(), source: None };
+        let Flow { life, tries, .. } = self.flows[flow];
+        let (numbers, bytes) = self.client_numbers(flow, kind, sequence, tries > 0);
+        let packet = Packet { bytes, ..Packet::new(flow, life, kind, sequence, numbers) };
         let [_, loss] = self.settings.loss;
         if self.network.random_bool(loss) {
             return;
@@ -589,14 +609,8 @@ impl World {
         let Some(key) = self.flows.iter().filter(live).nth(chosen).map(|flow| flow.key) else { return };
         let Some(flow) = self.by_key.get(&key).copied() else { return };
         let sequence = self.extras.random();
-        let packet = Packet {
-            flow,
-            life: self.flows[flow].life,
-            kind: Kind::IcmpError,
-            sequence,
-            path: Vec::new(),
-            source: None,
-        };
+        let numbers = Numbers { sequence, acknowledgment: 0 };
+        let packet = Packet::new(flow, self.flows[flow].life, Kind::IcmpError, sequence, numbers);
         let late = self.settings.latency[0];
         self.push_in(late, Event::AtRouter(packet));
     }
@@ -650,6 +664,7 @@ impl World {
             // A second backend that also got the SYN expects other sequence numbers.
             _ if current && entry.backend.is_some_and(|taken| taken != backend) => Some(Reply::Reset),
             _ if known => {
+                self.server_reads(packet.flow, packet.life, packet.bytes);
                 let entry = &mut self.flows[packet.flow];
                 if current && entry.backend == Some(backend) && entry.established.is_none() {
                     entry.established = Some(now);
@@ -681,7 +696,7 @@ impl World {
             return;
         }
         if let Some(to) = source {
-            self.send_segment(Segment { flow, life, backend, to, sequence, reply: Some(reply), stray: None });
+            self.send_segment(Segment::new(flow, life, (backend, to), sequence, Some(reply)));
         } else if !self.settings.nat || self.translates_reply(flow, life, backend) {
             let late = self.latency();
             self.push_in(late, Event::AtClient { flow, life, sequence, backend, source, reply });
@@ -827,6 +842,10 @@ impl World {
 
     /// Draws the time until a client's next packet.
     fn pause(&mut self, flow: usize) -> Duration {
+        let entry = &self.flows[flow];
+        if entry.phase == Phase::Open && self.is_within_train(flow, entry.sent) {
+            return Duration::from_millis(self.traffic.random_range(1..10));
+        }
         match self.flows[flow].profile {
             Profile::Steady(_) if self.settings.pauses && self.traffic.random_ratio(1, 16) => {
                 self.settings.idle.mul_f64(self.traffic.random_range(0.75..0.98))
@@ -848,18 +867,15 @@ impl World {
         let (kind, payload) = match packet.kind {
             Kind::Syn => (PacketKind::TcpSyn, 0),
             Kind::Ack => (PacketKind::Tcp { flags: tcp_flags::ACK }, 0),
-            Kind::Data => (PacketKind::Tcp { flags: tcp_flags::ACK | tcp_flags::PSH }, 100),
+            Kind::Data => (PacketKind::Tcp { flags: tcp_flags::ACK | tcp_flags::PSH }, PAYLOAD),
             Kind::Fin => (PacketKind::Tcp { flags: tcp_flags::ACK | tcp_flags::FIN }, 0),
             Kind::Rst => (PacketKind::Tcp { flags: tcp_flags::RST }, 0),
             Kind::Datagram => (PacketKind::Datagram, 100),
             Kind::IcmpError => (PacketKind::IcmpError, 28),
         };
         phalanx_flow::packet::Packet {
-            tcp_sequence: match packet.kind {
-                Kind::Syn => self.initial_sequence(packet.flow, packet.life),
-                _ => packet.sequence,
-            },
-            tcp_acknowledgment: if packet.sequence == LAST_ACK { SERVER_FIN + 1 } else { 0 },
+            tcp_sequence: packet.numbers.sequence,
+            tcp_acknowledgment: packet.numbers.acknowledgment,
             l3_length: 40 + payload,
             l4_offset: 20,
             l4_length: 20 + payload,

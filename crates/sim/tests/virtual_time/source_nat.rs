@@ -58,23 +58,14 @@ fn closed_and_reset_connections_free_their_sources() {
 }
 
 #[test]
-fn forged_segments_end_no_connection_that_would_survive_if_servers_were_ignored() {
+fn forged_segments_end_no_connection() {
     assert_eq!(broken("forged-replies", None), 0);
     for fault in [Fault::ResetBelieved, Fault::FinNotCompared] {
         assert!(broken("forged-replies", Some(fault)) > 0, "{}", fault.name());
     }
-    // A RST in the client's name ends a connection that then stays silent for `reset_linger`, and no other.
-    let linger_ends = Duration::from_secs(109);
-    let early_and_late = |fault| {
-        let report = run("forged-both-ways", fault, None);
-        let late = report.broken_since(linger_ends);
-        (report.broken_at.len() as u64 - late, late)
-    };
-    for fault in [None, Some(Fault::ServersIgnored)] {
-        let (early, late) = early_and_late(fault);
-        assert!(early == 0 && late > 0, "{fault:?}: {early} early, {late} late");
-    }
-    assert!(early_and_late(Some(Fault::ResetBelieved)).0 > 0);
+    // A RST in the client's name has a wrong sequence number, and ends a connection only if nobody checks that.
+    assert_eq!(broken("forged-both-ways", None), 0);
+    assert!(broken("forged-both-ways", Some(Fault::RepliesUnchecked)) > 0);
 }
 
 #[test]
@@ -118,11 +109,12 @@ fn seed_638_breaks_connections_only_while_both_sides_of_a_partition_serve() {
     assert_eq!(report.broken_at, []);
 }
 
-/// A missing member knows the sources of clients that have gone, and servers push data to those that came since.
+/// A missing member knows the sources of clients that have gone, and servers push data to those that came since. Held
+/// sources keep those data from even meeting an old record, and the check of replies stops them without the holds.
 #[test]
 fn member_that_returns_with_old_records_gives_no_client_anothers_data() {
     for name in ["unplug,turnover,heal", "stop,turnover,crash,restart"] {
-        let foreign = |seed, fault| {
+        let collisions = |seed, fault| {
             let options = Options {
                 trial: Trial::named(name),
                 fault,
@@ -130,14 +122,42 @@ fn member_that_returns_with_old_records_gives_no_client_anothers_data() {
                 snat: true,
                 ..Options::default()
             };
-            runner::run(seed, options).foreign_segments
+            let report = runner::run(seed, options);
+            assert_eq!(report.foreign_segments, 0, "{name}, seed {seed}");
+            report.sources.collisions
         };
-        let exposed = exposing_seed(name, 0, |seed| foreign(seed, Some(Fault::SourcesNotHeld)) > 0);
+        let exposed = exposing_seed(name, 0, |seed| collisions(seed, Some(Fault::SourcesNotHeld)) > 0);
         // With seed 4, a SYN reaches the returning member before it has merged.
         for seed in phalanx_testkit::seeds(exposed..exposed + 10).chain([4]) {
-            assert_eq!(foreign(seed, None), 0, "{name}, seed {seed}");
+            assert_eq!(collisions(seed, None), 0, "{name}, seed {seed}");
         }
     }
+}
+
+#[test]
+fn no_client_gets_the_data_of_another_socket_at_its_source() {
+    for (name, firewalls) in [("partition,listeners,heal", false), ("resets,listeners", true)] {
+        let run = |fault| {
+            let trial = Trial::named(name);
+            runner::run(
+                0,
+                Options { trial, fault, firewalls, members: Some(2), snat: true, ..Options::default() },
+            )
+        };
+        let checked = run(None);
+        assert!(checked.sources.collisions > 0, "{name}: no source has two clients");
+        assert_eq!(checked.foreign_segments, 0, "{name}");
+        let unchecked = run(Some(Fault::RepliesUnchecked));
+        assert!(unchecked.violations.iter().any(|violation| violation.checker == "private"), "{name}");
+    }
+}
+
+/// The clients' firewalls drop the probes, so only steps can tell the backup how far they have come.
+#[test]
+fn server_can_speak_first_after_an_upload_and_a_crash() {
+    let report = run("uploads,crash", None, CHECKPOINT);
+    assert_eq!((report.sources.dropped_replies, report.broken_at.len()), (0, 0));
+    assert!(run("uploads,crash", Some(Fault::NoSteps), CHECKPOINT).sources.silenced > 5);
 }
 
 #[test]

@@ -20,6 +20,7 @@ fn record(n: u8) -> Record {
         state: if n.is_multiple_of(10) { FlowState::Closing } else { FlowState::Established },
         flags: FlowFlags::default(),
         idle_ms: n.into(),
+        block: 0,
     }
 }
 

@@ -101,6 +101,7 @@ fn record(state: FlowState, is_guess: bool, created_ms: i64, last_packet_ms: i64
         state,
         flags: FlowFlags::default().with(FlowFlags::RECOVERED, is_guess),
         idle_ms: (5000 - last_packet_ms) as u32,
+        block: 0,
     }
 }
 

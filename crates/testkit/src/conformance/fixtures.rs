@@ -235,6 +235,7 @@ fn record(key: FlowKey, text: &str) -> Record {
         },
         flags: FlowFlags(0),
         idle_ms: 0,
+        block: 0,
     };
     for word in words {
         match word {

@@ -3,7 +3,7 @@
 //! ```text
 //! [vlan=ID] [svlan=ID] ip4 SRC>DST [ttl=N] [tos=N] [id=N] [df] [opt=HEX] [at=BYTES] [more] TRANSPORT
 //! [vlan=ID]            ip6 SRC>DST [ttl=N] [hbh] [route] [dst] [id=N at=BYTES more] TRANSPORT
-//! TRANSPORT: tcp SPORT>DPORT FLAGS [len=N]     FLAGS out of SAFRPUEC
+//! TRANSPORT: tcp SPORT>DPORT FLAGS [seq=N] [ack=N] [len=N]     FLAGS out of SAFRPUEC
 //!            udp SPORT>DPORT [len=N]
 //!            icmp TYPE CODE [rest=N] [len=N] [quote=BYTES] [{ip packet that is quoted}]
 //!            proto=N [len=N]
@@ -211,8 +211,13 @@ fn transport(words: &mut Words<'_>, source: IpAddr, destination: IpAddr) -> (u8,
         "tcp" => {
             let mut body = ports(words);
             let flags = words.next().chars().fold(0, |flags, c| flags | tcp_flag(c));
-            body.extend([0x11; 4]);
-            body.extend(if flags & 0x10 != 0 { [0x22; 4] } else { [0; 4] });
+            for (name, default) in
+                [("seq", 0x1111_1111), ("ack", if flags & 0x10 != 0 { 0x2222_2222 } else { 0 })]
+            {
+                body.extend(
+                    words.option(&[name]).map_or(default, |(_, value)| number(value) as u32).to_be_bytes(),
+                );
+            }
             body.extend([0x50, flags, 0xff, 0xff, 0, 0, 0, 0]);
             body.extend(filler(words));
             (TCP, body, Some(16))

@@ -20,6 +20,7 @@ mod batches;
 mod cache_fill;
 mod nat;
 mod oversize_datagrams;
+mod reply_check;
 mod service_options;
 mod syn_flood;
 mod traffic_counters;
@@ -105,6 +106,13 @@ pub(super) const ALL: &[(&str, Test)] = &[
     ("errors about a NAT packet quote it untranslated", nat::mtu_and_ttl),
     ("hand-offs and resets of NAT flows use the VIP", nat::hand_offs_and_resets),
     ("a gateway answers pings, and a NAT backend takes no probe of the VIP", nat::gateways_and_probes),
+    ("with source NAT, only a reply that fits its client passes", reply_check::replies),
+    ("a reply that moves the block passes the other holder", reply_check::steps),
+    (
+        "a peer's later block replaces a record's, and the daemon can make it unknown",
+        reply_check::peers_blocks,
+    ),
+    ("a client's RST far from the block ends no record, unless it answers a probe", reply_check::resets),
 ];
 
 const FLOW: &str = "tcp 10.9.0.1 40000 192.0.2.1 80";
@@ -135,6 +143,7 @@ fn record(flow: FlowKey, backend: usize, state: FlowState) -> Record {
         state,
         flags: FlowFlags(0),
         idle_ms: 0,
+        block: 0,
     }
 }
 

@@ -259,6 +259,7 @@ impl World {
                 .collect(),
             has_new_suspect: self.has_new_suspect,
             is_settled: false,
+            checks_replies: true,
             rows: rows(&self.row),
             previous: self.previous.as_deref().map(rows),
             handoff: Handoff {

@@ -161,6 +161,7 @@ fn half_open(number: u32) -> Record {
         state: FlowState::HalfOpen,
         flags: FlowFlags(0),
         idle_ms: 0,
+        block: 0,
     }
 }
 

@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 
 use phalanx_flow::source_nat::HARMLESS_PROBE;
 use phalanx_flow::{BackendId, FlowFlags, FlowState, Record};
-use phalanx_forwarder::rewrite::reset_probe;
 use phalanx_forwarder::{ScanCursor, ServiceKey};
 use phalanx_replication::RateLimit;
 
@@ -217,7 +216,7 @@ fn advance(
         ..SERVER_TURNS if keeps_half_closed(context.view) => counters.send(context, record, HARMLESS_PROBE),
         ..SERVER_TURNS => {}
         turn if turn < SERVER_TURNS + CLIENT_TURNS => {
-            _ = context.forwarder.send_to_client(&reset_probe(&record.key));
+            _ = context.forwarder.send_to_client(&context.planner.client_probe(record));
         }
         // The backup forwards the answer of a client that was silent, and reports it only if the record was dormant.
         ..TURNS => context.replicator.query_backups(record),

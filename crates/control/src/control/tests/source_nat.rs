@@ -156,7 +156,7 @@ impl Cluster {
     }
 
     /// The states of flow `n` at its owner and its backup, once they have replicated.
-    fn states(&mut self, n: u16) -> [Option<FlowState>; 2] {
+    pub(super) fn states(&mut self, n: u16) -> [Option<FlowState>; 2] {
         self.step(POLL);
         self.holders(n).map(|holder| self.forwarder(holder).get(&key(n)).map(|record| record.state))
     }

@@ -87,13 +87,14 @@ pub(super) fn finish<H: Hook>(ctx: &H, counters: &mut CpuCounters, work: &mut Wo
 }
 
 /// Returns true if the decision changes a flow table. Most packets arrive in the same clock tick as an earlier packet
-/// of their flow, and change nothing.
+/// of their flow, and change nothing unless the record notes their sequence numbers.
 #[inline(always)]
 fn needs_recording(decision: &Decision, lookups: &Lookups) -> bool {
     let acts = match decision.action {
         Action::Keep => false,
+        Action::Update if decision.has_source => true,
         Action::Update | Action::UpdateCache => lookups.passed_ms.get() != decision.entry.last_passed_ms,
-        Action::Insert | Action::Await | Action::NoteServerFin => true,
+        Action::Insert | Action::Await | Action::NoteReply => true,
     };
     acts || decision.event.is_some() || decision.store_fragment_ports || decision.erase_cache
 }
@@ -125,6 +126,7 @@ pub(super) fn execute<H: Hook>(ctx: &H, counters: &mut CpuCounters, work: &mut W
         Verdict::Pass => drop::<H>(counters, drops::NO_SERVICE),
         Verdict::Drop(DropReason::NotJoined) => drop::<H>(counters, drops::NOT_JOINED),
         Verdict::Drop(DropReason::SourceNotAllowed) => drop::<H>(counters, drops::SOURCE_NOT_ALLOWED),
+        Verdict::Drop(DropReason::ForeignReply) => drop::<H>(counters, drops::FOREIGN_REPLY),
         Verdict::Drop(DropReason::NoBackend) if work.lookups.refuses.get() != 0 => {
             drop::<H>(counters, DropReason::NoBackend as usize);
             work.why = punt::REFUSE;

@@ -113,4 +113,5 @@ const EMPTY: FlowEntry = FlowEntry {
     flags: phalanx_flow::FlowFlags(0),
     token: 0,
     requester: phalanx_flow::MemberId(0),
+    position: phalanx_flow::position::Position::UNKNOWN,
 };

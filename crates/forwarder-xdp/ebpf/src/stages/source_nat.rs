@@ -150,11 +150,6 @@ pub(super) fn source_of(header: &'static Header, work: &Work) -> Option<Endpoint
 
 impl SourceTables for View<'_, false> {
     #[inline(always)]
-    fn cookie(&self) -> u64 {
-        self.header.cookies[0]
-    }
-
-    #[inline(always)]
     fn source_pool(&self, service: u32) -> SourcePool {
         // SAFETY: the active plan's entries are never changed.
         unsafe { SOURCE_POOLS.get(&picks_key(self.plan, service)) }.copied().unwrap_or(SourcePool::NONE)

@@ -100,7 +100,7 @@ fn record(counters: &mut CpuCounters, header: &Header, work: &Work) {
         Action::Update => update(header, decision, work.lookups.found_in.get()),
         Action::UpdateCache => update(header, decision, FoundIn::Cache),
         Action::Await => await_record(decision, work.lookups.found_in.get()),
-        Action::NoteServerFin => note_server_fin(header, decision),
+        Action::NoteReply => note_reply(header, decision),
     }
     if promoted {
         half_open_table::remove(counters, header, &decision.key);
@@ -155,15 +155,15 @@ fn await_record(decision: &Decision, found_in: FoundIn) {
     }
 }
 
-/// Writes the server's FIN to the flow's entry, in whichever flow table has it.
+/// Writes what a reply has noted to the flow's entry, in whichever flow table has it.
 #[inline(always)]
-fn note_server_fin(header: &Header, decision: &Decision) {
+fn note_reply(header: &Header, decision: &Decision) {
     if let Some(entry) = flow_tables::find_in_map(&decision.key) {
         // SAFETY: the pointer comes from a map lookup, which the verifier checks.
-        unsafe { (*entry).keep_server_fin(&decision.entry) };
+        unsafe { (*entry).store_reply_notes(&decision.entry) };
     } else if let Some((_, entry)) = half_open_table::find(header, &decision.key) {
         // SAFETY: the pointer comes from a map lookup, which the verifier checks.
-        unsafe { (*entry).keep_server_fin(&decision.entry) };
+        unsafe { (*entry).store_reply_notes(&decision.entry) };
     }
 }
 
@@ -187,6 +187,7 @@ fn update(header: &Header, decision: &Decision, found_in: FoundIn) {
                     (*entry).last_reported_ms = last_reported_ms;
                     (*entry).last_passed_ms = last_passed_ms;
                     (*entry).flags = (*entry).flags.with(FlowFlags::STALE, is_stale);
+                    (*entry).store_client_notes(&decision.entry);
                 }
             }
             None
@@ -198,6 +199,7 @@ fn update(header: &Header, decision: &Decision, found_in: FoundIn) {
             (*entry).last_seen_ms = last_seen_ms;
             (*entry).last_reported_ms = last_reported_ms;
             (*entry).last_passed_ms = last_passed_ms;
+            (*entry).store_client_notes(&decision.entry);
             (*entry).token = decision.entry.token;
             (*entry).requester = decision.entry.requester;
             if decision.event.is_some() {
@@ -255,7 +257,7 @@ fn wake_daemon(kind: FlowEventKind) {
     let _ = WAKE_UPS.output::<u64>(0, 0);
 }
 
-const _: () = assert!(core::mem::offset_of!(RawEvent, kind) == 80);
+const _: () = assert!(core::mem::offset_of!(RawEvent, kind) == 96);
 
 /// Copies word by word, so that LLVM does not spill the words to the stack.
 ///
@@ -263,11 +265,11 @@ const _: () = assert!(core::mem::offset_of!(RawEvent, kind) == 80);
 /// `to` must be valid for writes.
 #[inline(always)]
 unsafe fn copy<T>(to: *mut T, from: &T) {
-    const { assert!(size_of::<T>() == 40 && align_of::<T>() == 8) };
+    const { assert!(align_of::<T>() == 8) };
     let (to, from) = (to.cast::<u64>(), core::ptr::from_ref(from).cast::<u64>());
     let mut word = 0;
-    while word < 5 {
-        // SAFETY: both values have five words, and the caller guarantees that `to` is writable.
+    while word < size_of::<T>() / 8 {
+        // SAFETY: both values have this word, and the caller guarantees that `to` is writable.
         unsafe { to.add(word).write_volatile(from.add(word).read()) };
         word += 1;
     }

@@ -174,6 +174,7 @@ fn describe_action(
             }
             DropReason::NoBackend => "the service has no usable backend: packets are dropped or refused",
             DropReason::Protocol => "no service on this VIP uses this protocol: packets are dropped",
+            DropReason::ForeignReply => "the reply belongs to another connection: it is dropped",
             DropReason::SourceNotAllowed => "the client is not in the service's allowed_sources: packets are dropped",
             DropReason::NotJoined => {
                 "this member has no lease or has not joined, and has no other member to hand off to: packets are dropped, \

@@ -388,6 +388,7 @@ impl World {
             state: FlowState::HalfOpen,
             flags: FlowFlags(0),
             idle_ms: 0,
+            block: 0,
         };
         let now = self.now;
         self.node(id).table.flows.insert(record.key, (record, now));

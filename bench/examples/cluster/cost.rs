@@ -12,7 +12,7 @@ use crate::traffic::Traffic;
 use crate::{Candidate, Options};
 
 const MEMBERS: u32 = 4;
-/// A flow with a linger of 1 s expires after 2.25 s, and an XDP member of 0.2 takes up to 3 s to notice.
+/// A flow with a linger of 1 s expires after 2.25 s, and a member's scan takes up to 3 s to notice.
 const ENDS: Duration = Duration::from_millis(5500);
 /// How long a cluster's use at rest is measured. It spans the daemon's periodic work.
 const REST: Duration = Duration::from_secs(3);

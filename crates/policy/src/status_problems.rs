@@ -8,10 +8,9 @@ use phalanx_admin::LaggingMember;
 use phalanx_config::ServiceSpec;
 use phalanx_control::overrides::{self, Overrides};
 use phalanx_findings::host_events::{FEW_BACKENDS, SETTLE_TIME};
-use phalanx_findings::{Code, Condition, Severity, Subject, condition, named};
+use phalanx_findings::{Code, Condition, Severity, Subject, condition};
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::{BackendKey, ServiceKey};
-use phalanx_membership::{Release, View};
 use phalanx_verdicts::{Health, HealthTable, ServerState, expected_failures};
 
 /// A certificate that expires within this time is a problem.
@@ -21,8 +20,6 @@ const CERTIFICATE_NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
 pub struct Snapshot<'a> {
     /// The time of day.
     pub wall_clock: SystemTime,
-    /// The members that share the rows.
-    pub view: &'a View,
     /// The services in force.
     pub services: &'a [ServiceSpec],
     /// The overrides in force.
@@ -91,7 +88,7 @@ impl HealthSource<'_> {
 
 /// Returns all that is wrong in the snapshot.
 pub fn conditions(now: Instant, snapshot: Snapshot<'_>) -> Vec<Condition> {
-    let Snapshot { view, services, overrides, health, .. } = snapshot;
+    let Snapshot { services, overrides, health, .. } = snapshot;
     let mut found = Vec::new();
     for (code, detail) in snapshot.faults {
         found.push(condition!(code, Severity::Warning, "member cannot serve", detail));
@@ -108,17 +105,6 @@ pub fn conditions(now: Instant, snapshot: Snapshot<'_>) -> Vec<Condition> {
             overrides.get(now, &overrides::Subject::Backend(spec.key(), backend.key())).is_some()
         });
         found.push(if is_drained { lack.at_once() } else { lack });
-    }
-    // The code and its log event are released, so they stay, although membership now keeps such a member out of the view.
-    if overrides.blocks(now).next().is_some() {
-        for member in view.members.iter().filter(|member| member.predates(Release::V0_9)) {
-            let detail = format!(
-                "member {} runs version {}, which ignores blocks",
-                named(member.id),
-                member.metadata.version
-            );
-            found.push(condition!((Code::BlocksIgnored, Subject::member(member.id.0)), Severity::Warning, "member ignores blocks", detail, member = %member.id));
-        }
     }
     for one in snapshot.lagging {
         found.push(condition!((Code::CatalogLags, Subject::member(one.member)), Severity::Warning, "catalog of member lags", one.reason, member = %one.member));

@@ -69,7 +69,7 @@ pub(super) fn planner(config: &Config, keys: &KeyRing) -> PlannerSettings {
             port: cluster.handoff_port,
             cookie: cookies.next().unwrap_or_default(),
             old_cookie: cookies.next(),
-            fragment: cluster.handoff_fragment == Some(true),
+            fragment: cluster.handoff_fragment != Some(false),
             uses_cache_fill: config.member.cache != CacheMode::Off,
         },
         replicate_syn: cluster.replicate == Replicate::Syn,

@@ -187,9 +187,6 @@ fn first_planner(desired: &Desired) -> anyhow::Result<Planner> {
     let file = configuration.file();
     let settings = core_settings::planner(file, &configuration.sources.keys);
     let mut planner = Planner::new(settings).context("cluster.scoring")?;
-    if file.cluster.handoff_fragment.is_none() {
-        planner = planner.fragmenting();
-    }
     planner.set_services(&control::backends::planned(file, &desired.overlay.effective.services));
     planner.set_blocks(Arc::clone(&desired.overlay.blocks));
     // The forwarder handles packets as soon as it starts, so its first plan has the backends that need no check.

@@ -45,7 +45,6 @@ impl Watcher {
         let failed = failed_backends(&status, &self.shared.checks, &advertisements);
         let snapshot = Snapshot {
             wall_clock: SystemTime::now(),
-            view: &status.view,
             services: &status.services,
             overrides: &status.overrides,
             health: &status.health,

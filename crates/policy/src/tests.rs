@@ -129,7 +129,6 @@ impl Cluster {
     fn snapshot(&self) -> Snapshot<'_> {
         Snapshot {
             wall_clock: SystemTime::UNIX_EPOCH,
-            view: &self.view,
             services: &self.effective.services,
             overrides: self.exchange.overrides(),
             health: &self.health,

@@ -222,7 +222,7 @@ pub(crate) fn follow(
         let member = &mut members[at];
         let decision = decide(packet, &arrival, member);
         match decision.action {
-            Action::Keep | Action::NoteServerFin => {}
+            Action::Keep | Action::NoteReply => {}
             Action::Insert | Action::Update => member.flow = Some((decision.key, decision.entry)),
             Action::UpdateCache | Action::Await => member.cached = Some((decision.key, decision.entry)),
         }

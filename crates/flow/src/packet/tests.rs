@@ -365,7 +365,7 @@ fn only_an_unreachable_destination_of_a_segment_is_a_rejection() {
         let length = if family == 4 { 20 + bytes } else { 40 + bytes };
         let quoted = &test_packets::reply(family, protocol, b"")[..length];
         let packet = ip(&test_packets::icmp(family, kind, code, [0; 4], quoted));
-        let sequence = if expected { 77 } else { 0 };
+        let sequence = if protocol == TCP && bytes >= 8 { 77 } else { 0 };
         assert_eq!(
             (packet.is_rejection, packet.tcp_sequence),
             (expected, sequence),

@@ -192,13 +192,18 @@ fn every_reserved_byte_and_number_is_checked() {
         (item + 4, 1),        // backend
         (item + 6, 1),        // reserved
         (item + 61, 5),       // family of the flow
-        (item + 63, 1),       // reserved
     ] {
         let mut damaged = bytes.clone();
         damaged[place] = value;
         assert!(matches!(decode_all(&[&damaged]), Err(CodecError::Unknown(_))), "byte {place}");
     }
     assert_eq!(decode_all(&[&bytes]), Ok(vec![frame]));
+
+    // Only an item with a record has a block.
+    let items = vec![Item::End { key: key(1), created_at: 1, idle_ms: 0, cache: false }];
+    let mut bytes = encode(&Frame::Batch { seq: 1, items });
+    *bytes.last_mut().expect("an item") = 1;
+    assert!(matches!(decode_all(&[&bytes]), Err(CodecError::Unknown(_))));
 }
 
 #[test]

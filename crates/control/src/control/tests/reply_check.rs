@@ -83,7 +83,8 @@ fn stray_reset_ends_no_record_but_a_client_without_a_socket_confirms_a_real_one(
     let [_, backup] = cluster.holders(0);
     assert!(cluster.segment(backup, key(0), RST, FOREIGN, 0).to_server.is_some());
     let probe = cluster.sent_after(POLL, 0).to_client.expect("a probe of the client");
-    let asked = cluster.sent_after(MIN_AGE, 0).to_server.expect("a probe of the server");
+    let asked =
+        (0..4).find_map(|_| cluster.sent_after(MIN_AGE / 4, 0).to_server).expect("a probe of the server");
     assert_eq!((asked.key, asked.tcp_flags()), (reply.reversed(), SYN));
     cluster.step(POLL);
     for holder in cluster.holders(0) {

@@ -430,9 +430,7 @@ fn only_the_answer_to_a_probe_ends_a_record_and_only_a_dormant_one() {
         for (flags, acknowledgment) in
             [(answer, !acknowledgment), (RST, acknowledgment), (ACK, acknowledgment)]
         {
-            assert!(
-                cluster.segment(member, reply, flags, acknowledgment, acknowledgment).to_client.is_some()
-            );
+            assert!(cluster.segment(member, reply, flags, SERVER + 1, acknowledgment).to_client.is_some());
         }
         let further = (0..60).map(|_| cluster.sent_after(TICK, n)).filter(|left| left.to_server.is_some());
         let to_client: Vec<_> = further.map(|left| left.to_client.map(|probe| probe.tcp_flags())).collect();

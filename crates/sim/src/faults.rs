@@ -214,7 +214,7 @@ impl Fault {
     pub const NAT: [Self; 2] = [Self::NatReplyDropped, Self::NatListsNotPulled];
 
     /// The faults that the aimed trials with source NAT expose.
-    pub const SOURCE_NAT: [Self; 3] = [Self::AnswerNotAwaited, Self::SynSkipsBackup, Self::SourceNotClaimed];
+    pub const SOURCE_NAT: [Self; 2] = [Self::SynSkipsBackup, Self::SourceNotClaimed];
 
     /// The faults that runs in unusual surroundings expose.
     pub const SURROUNDINGS: [Self; 3] =
@@ -319,6 +319,7 @@ impl Fault {
                 Self::SiteSuspicionIgnored,
                 Self::SuspicionStaysNew,
                 Self::FailedCheckIgnored,
+                Self::AnswerNotAwaited,
                 Self::ResetBelieved,
                 Self::FinNotCompared,
                 Self::SynCopyLost,

@@ -148,8 +148,10 @@ impl World {
             (Some(Reply::SynAck), _) => (next.wrapping_sub(1), expected),
             (Some(Reply::Refusal), _) => (0, client),
             (Some(Reply::Rejection), _) => (client.wrapping_sub(1), 0),
-            // The forger is on the path in half of the cases, and then knows the client's number.
-            (_, Some(Stray::Forged(_))) if segment.sequence.is_multiple_of(2) => (segment.sequence, expected),
+            // In half of the cases the forger knows the client's block. With the exact number, it could refuse a SYN.
+            (_, Some(Stray::Forged(_))) if segment.sequence.is_multiple_of(2) => {
+                (segment.sequence, expected.wrapping_sub(1))
+            }
             (_, Some(Stray::Forged(_))) => (segment.sequence, segment.sequence.wrapping_mul(0x9e37_79b9)),
             (_, Some(Stray::ProbeAnswer(flags))) if flags != tcp_flags::ACK => {
                 (segment.sequence, segment.sequence.wrapping_add(1))

@@ -35,7 +35,6 @@ fn source_nat_passes_all_checkers() {
 fn every_planted_fault_of_source_nat_is_caught() {
     let plain = Options { snat: true, ..Options::default() };
     for (fault, checker, options, promising) in [
-        (Fault::AnswerNotAwaited, "private", Options { harsh: true, ..plain }, 3),
         (Fault::SourceNotClaimed, "sticky", plain, 4),
         (Fault::SynSkipsBackup, "sticky", Options { calm: true, ..plain }, 7),
     ] {

@@ -152,6 +152,15 @@ fn no_client_gets_the_data_of_another_socket_at_its_source() {
     }
 }
 
+/// The check of replies keeps an old socket's data from the new client, but only the wait for an answer lets it connect.
+#[test]
+fn syn_that_meets_an_old_socket_moves_to_another_source() {
+    assert_eq!(run("backends-refuse", None, None).sources.collisions, 0);
+    let report = run("backends-refuse", Some(Fault::AnswerNotAwaited), None);
+    assert!(report.sources.collisions > 0 && report.sources.refused > 0, "{:?}", report.sources);
+    assert_eq!(report.foreign_segments, 0);
+}
+
 /// The clients' firewalls drop the probes, so only steps can tell the backup how far they have come.
 #[test]
 fn server_can_speak_first_after_an_upload_and_a_crash() {

@@ -9,6 +9,7 @@ mod host_traffic;
 mod missing_replies;
 mod open_connections;
 mod pgbench;
+mod reply_check;
 mod server_replies;
 mod shared_hosts;
 mod source_nat;

@@ -219,10 +219,10 @@ fn advance(
             _ = context.forwarder.send_to_client(&context.planner.client_probe(record));
         }
         // The backup forwards the answer of a client that was silent, and reports it only if the record was dormant.
-        ..TURNS => context.replicator.query_backups(record),
+        turn if turn < TURNS => context.replicator.query_backups(record),
         // The further turn keeps the dormant record from beginning another round.
         TURNS if !record.is_dormant() => context.actions.push(Action::MakeDormant(*record)),
-        TURNS.. => return None,
+        _ => return None,
     }
     Some((PROBE_EVERY, Round { turns: round.turns + 1, began: Some(began) }))
 }

@@ -67,7 +67,7 @@ pub struct Drain {
     /// Reset the remaining connections of the backend, or of the member's own server, after this time, for example 30m.
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     deadline: Option<Duration>,
-    /// Show the progress, and return when no connection is active in the whole cluster. After a deadline, that is once they are reset.
+    /// Show the progress, and return when no connection is active or finishing in the whole cluster. After a deadline, that is once they are reset.
     #[arg(long)]
     wait: bool,
     /// With --wait: give up after this time, with exit status 1. The drain and its deadline stay in force.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use phalanx_admin::{BackendKey, BackendStatus, MemberNames, MemberStatus, Members, ServiceStatus, Services};
 use phalanx_config::counted;
 
-/// The time in which members find a connection and send its five probes, 0.6 s apart.
+/// The time in which members find a connection and send its four probes, 0.6 s apart.
 const PROBED_WITHIN_MS: u64 = 4_000;
 
 /// The connections for which a member has probes in one millisecond, if none of them answers.

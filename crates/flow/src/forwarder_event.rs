@@ -62,7 +62,7 @@ pub enum FlowEventKind {
     /// With source NAT, the answer to the probe with this sequence number shows that the server has no socket for the
     /// connection.
     ServerGone = 12,
-    /// With source NAT, the server of a dormant or half-closed connection has answered as a living socket does.
+    /// With source NAT, the server of a dormant connection has answered as a living socket does.
     ServerAlive = 13,
     /// With source NAT, a reply was dropped because it fits the record of no living holder.
     Misfit = 14,

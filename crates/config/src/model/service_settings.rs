@@ -216,7 +216,7 @@ settings! {
         },
         /// How long a flow is kept after a FIN, counted from its last packet, because the client may still send ACKs.
         /// Members add 25 % and one second, since they report activity to each other that late. With source NAT they then
-        /// probe the server instead, and keep the flow as long as an idle one.
+        /// probe the client instead, and keep the flow as long as an idle one.
         ///
         /// Default: `"1m"`.
         pub linger: Option<String> => Duration { default: MINUTE, read: duration(SECOND..=HOUR) },

@@ -1,12 +1,12 @@
 //! Keeps the records of half-closed connections with source NAT, whose clients may wait long for a reply.
 //!
 //! ```text
-//!   half-closed ── the client acknowledges the server's FIN ──────────────────► reset
-//!        └──────── a probe finds the server gone, or the idle timeout passes ──► dormant
+//!   half-closed ── the client acknowledges the server's FIN, or resets a probe ──► reset
+//!        └──────── the idle timeout passes ──────────────────────────────────────► dormant
 //! ```
-//! Only the acting owner sees the server's FIN, and a failover can hide it. The owner therefore probes the server after each
-//! linger time of silence. The probe is harmless, because a SYN proxy or a `reject` rule answers "gone" for a living
-//! connection too.
+//! Only the acting owner sees the server's FIN, and a failover can hide it. The owner therefore probes the client after each
+//! linger time of silence. It must not probe the server: that host's connection tracking may regard the connection as
+//! closed, take the SYN for a new one, and then find the client's segments invalid.
 
 use std::time::{Duration, Instant};
 
@@ -45,7 +45,7 @@ impl Control {
             self.replay(now, record);
         }
         if !record.is_dormant() && owner(&*self.planner.rows.current(), &record) == Some(local) {
-            self.source_nat.probes.ask_harmlessly(now, &record);
+            self.source_nat.probes.ask_client(now, &record);
         }
         Some(linger.max(MIN_INTERVAL))
     }

@@ -21,7 +21,6 @@ use super::packet_context::PacketContext;
 use super::record_lookup::{Candidate, Source};
 use super::record_timestamp::to_wire;
 use super::select_rule::Step;
-use crate::cache_fill::FRESH_MS;
 use crate::decide::{Action, Arrival, Decision, DropReason, Outcome, ServiceMatch, SourceTables, Verdict};
 use crate::key::TCP;
 use crate::nat::Side;
@@ -176,12 +175,10 @@ const fn may_end_connection(packet: &Packet) -> bool {
     packet.is_rejection || packet.tcp_flags() & (tcp_flags::FIN | tcp_flags::RST) != 0
 }
 
-/// Whether the reply is a bare ACK, as a living socket answers a probe, and its record is dormant, or half-closed and silent.
-/// The ACK of a client's FIN comes too soon to count.
+/// Whether the reply is a bare ACK, as a living socket answers a probe, and its record is dormant.
 #[inline(always)]
-const fn shows_living_socket(entry: &FlowEntry, packet: &Packet, now_ms: u64) -> bool {
-    let is_silent = now_ms.saturating_sub(entry.last_seen_ms) >= FRESH_MS / 2;
-    (entry.is_dormant() || matches!(entry.flow_state(), FlowState::Closing) && is_silent)
+const fn shows_living_socket(entry: &FlowEntry, packet: &Packet) -> bool {
+    entry.is_dormant()
         && packet.tcp_flags() & (SYN_ACK | tcp_flags::FIN | tcp_flags::RST) == tcp_flags::ACK
         && packet.payload_length == 0
 }
@@ -232,7 +229,7 @@ impl<T: SourceTables> Resolution<'_, T> {
     #[inline(always)]
     fn observe_reply(&self, decision: &mut Decision) {
         let (env, newest) = (&self.facts.env, &self.facts.records.newest);
-        if newest.is_some() && shows_living_socket(&newest.entry, env.packet, env.input.local.now_ms) {
+        if newest.is_some() && shows_living_socket(&newest.entry, env.packet) {
             decision.entry = newest.entry;
             decision.event = Some(FlowEventKind::ServerAlive);
         }

@@ -3,6 +3,7 @@
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::process::Output;
+use std::thread;
 use std::time::Duration;
 
 use phalanx_integration::network::{FAMILIES, Family};
@@ -74,6 +75,35 @@ fn drain_waits_for_half_closed_and_dormant_connections() {
     }
     for family in FAMILIES {
         site.run_ok(1, &["drain", &family.near().to_string(), "--force", "--wait", "--timeout", "20s"]);
+    }
+}
+
+/// The server's connection tracking forgets a half-closed connection, by default after a minute.
+#[test]
+fn half_closed_connection_passes_the_servers_strict_firewall() {
+    const REPLY: usize = 200_000;
+    let mut site = NatSite::new();
+    let near = &site.network.near;
+    nft(
+        near,
+        "table inet t { chain c { type filter hook input priority 0; meta l4proto tcp ct state invalid drop; }; }",
+    );
+    near.sysctl(&[("net/netfilter/nf_conntrack_tcp_timeout_close_wait", "1")]).unwrap();
+    let connections = connections(&mut site, "linger = \"1s\"", 2);
+    for [client, _] in &connections {
+        client.shutdown(Shutdown::Write).unwrap();
+    }
+    for family in FAMILIES {
+        let drain =
+            site.phalanx(1, &["drain", &family.near().to_string(), "--force", "--wait", "--timeout", "4s"]);
+        assert!(!drain.status.success(), "{drain:?}");
+    }
+    for [mut client, mut server] in connections {
+        server.set_write_timeout(Some(SOON)).unwrap();
+        thread::scope(|scope| {
+            scope.spawn(move || server.write_all(&vec![7; REPLY]).unwrap());
+            assert_eq!(client.read_to_end(&mut Vec::new()).unwrap(), REPLY);
+        });
     }
 }
 

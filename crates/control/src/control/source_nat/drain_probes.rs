@@ -1,39 +1,26 @@
-//! Finds out which half-closed and dormant connections of a drained backend are still open, so that the drain waits for those.
+//! Finds out which dormant connections of a drained or removed backend are open, so that a drain waits for them.
 //!
-//! The owner probes the server, and then the client. The record itself carries the result, so every count and listing has it.
-//!
-//! ```text
-//!   half-closed ── "gone", or a round without an answer ──► dormant ── either end answers ──► half-closed or active
-//! ```
-//! A living server's answer passes to the client, so a client that has lost its socket ends the record with a RST. No answer of a
-//! server ends a record.
+//! The owner probes the client, and then the server. An answer as from an open socket revives the record. A client without a
+//! socket ends the record with a RST. No answer of a server ends a record.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use phalanx_flow::source_nat::HARMLESS_PROBE;
 use phalanx_flow::{BackendId, FlowFlags, FlowState, Record};
 use phalanx_forwarder::{ScanCursor, ServiceKey};
 use phalanx_replication::RateLimit;
 
-use super::server_probes::{
-    BURST, Connection, MAX_WAITING, PER_SECOND, ServerProbeCounters, TIME_WAIT, open_record,
-};
+use super::server_probes::{BURST, Connection, MAX_WAITING, PER_SECOND, ServerProbeCounters, open_record};
 use crate::control::half_closed_flows::keeps_half_closed;
 use crate::control::pick_lists::owner;
 use crate::control::reset_probes::PROBE_EVERY;
 use crate::control::scans::{Action, Context, read_until};
 
-/// A half-closed connection is probed once it has been silent for this long. Most finish sooner.
-const SILENCE: Duration = Duration::from_secs(2);
-
-/// The turns of a round, [`PROBE_EVERY`] apart. Two probe the server, and two the client. The last asks the backups.
-const SERVER_TURNS: u8 = 2;
-const CLIENT_TURNS: u8 = 2;
-const TURNS: u8 = SERVER_TURNS + CLIENT_TURNS + 1;
-
-/// The pause after a server's answer.
-const ROUND_EVERY: Duration = Duration::from_secs(5);
+/// The probes of a connection, [`PROBE_EVERY`] apart. The client's come first, because a SYN can confuse the connection
+/// tracking of a half-closed connection's server.
+const CLIENT_PROBES: u8 = 2;
+const PROBES: u8 = CLIENT_PROBES + 2;
 
 /// The probes of the drained backends' connections.
 #[derive(Debug, Default)]
@@ -42,20 +29,13 @@ pub(in crate::control) struct DrainProbes {
     backends: HashMap<(ServiceKey, BackendId), Instant>,
     /// The position of the search for their connections, while it runs.
     search: Option<ScanCursor>,
-    /// The records that have become half-closed or dormant since the last turn.
+    /// The records that have become dormant since the last turn.
     changed: Vec<Record>,
-    /// By the time of the next probe.
-    queue: BTreeMap<(Instant, Connection), Round>,
-    /// The connections in `queue`, each with that time.
-    waiting: HashMap<Connection, Instant>,
+    /// The number of probes that each connection has had, by the time of the next one.
+    queue: BTreeMap<(Instant, Connection), u8>,
+    /// The connections in `queue`.
+    waiting: HashSet<Connection>,
     limit: RateLimit<PER_SECOND>,
-}
-
-/// The probes of one connection since its last sign of life.
-#[derive(Clone, Copy, Debug, Default)]
-struct Round {
-    turns: u8,
-    began: Option<Instant>,
 }
 
 impl DrainProbes {
@@ -103,15 +83,9 @@ impl DrainProbes {
         }
         let current = open_record(context, (record.key, record.created_at));
         let Some(current) = current.filter(|current| self.concerns(context, current)) else { return };
-        let refreshed = Record { idle_ms: 0, ..current };
-        if current.is_dormant() {
-            let flags = current.flags.with(FlowFlags::LOCAL | FlowFlags::DORMANT, false);
-            let revived = Record { flags, update: current.update.wrapping_add(1), ..refreshed };
-            context.actions.push(Action::Update(vec![revived]));
-        } else {
-            context.forwarder.touch(&[(current.key, 0)]);
-            context.actions.push(Action::Replay { records: vec![refreshed], has_lost_events: false });
-        }
+        let flags = current.flags.with(FlowFlags::LOCAL | FlowFlags::DORMANT, false);
+        let revived = Record { flags, update: current.update.wrapping_add(1), idle_ms: 0, ..current };
+        context.actions.push(Action::Update(vec![revived]));
     }
 
     /// Queues the connections that are newly in doubt, and sends the probes that are due.
@@ -134,7 +108,7 @@ impl DrainProbes {
         }
         for record in &found {
             if self.is_own(context, record) {
-                self.add(context.now, record);
+                self.insert(context.now, (record.key, record.created_at), 0);
             }
         }
         for _ in 0..BURST {
@@ -144,13 +118,19 @@ impl DrainProbes {
             if !self.limit.admit(context.now) {
                 return;
             }
-            let ((_, connection), round) = first.remove_entry();
+            let ((_, connection), sent) = first.remove_entry();
             self.waiting.remove(&connection);
-            if let Some(record) =
-                open_record(context, connection).filter(|record| self.is_own(context, record))
-                && let Some((after, next)) = advance(context, counters, &record, round)
-            {
-                self.insert(context.now + after, connection, next);
+            let Some(record) = open_record(context, connection).filter(|record| self.is_own(context, record))
+            else {
+                continue;
+            };
+            if sent < CLIENT_PROBES {
+                _ = context.forwarder.send_to_client(&context.planner.client_probe(&record));
+            } else if keeps_half_closed(context.view) {
+                counters.send(context, &record, HARMLESS_PROBE);
+            }
+            if sent + 1 < PROBES {
+                self.insert(context.now + PROBE_EVERY, connection, sent + 1);
             }
         }
     }
@@ -173,65 +153,14 @@ impl DrainProbes {
             && owner(&*context.planner.rows.current(), record) == Some(context.settings.local)
     }
 
-    /// Begins a round, unless one is under way. The pause between two rounds ends if the record has become dormant.
-    fn add(&mut self, now: Instant, record: &Record) {
-        let connection = (record.key, record.created_at);
-        if let Some(&at) = self.waiting.get(&connection) {
-            let is_pausing = self.queue.get(&(at, connection)).is_some_and(|round| round.turns == 0);
-            if !is_pausing || !record.is_dormant() {
-                return;
-            }
-            self.queue.remove(&(at, connection));
+    fn insert(&mut self, at: Instant, connection: Connection, sent: u8) {
+        if self.waiting.insert(connection) {
+            self.queue.insert((at, connection), sent);
         }
-        let after =
-            if record.is_dormant() { Duration::ZERO } else { SILENCE.saturating_sub(idle_time(record)) };
-        self.insert(now + after, connection, Round::default());
     }
-
-    fn insert(&mut self, at: Instant, connection: Connection, round: Round) {
-        self.waiting.insert(connection, at);
-        self.queue.insert((at, connection), round);
-    }
-}
-
-/// Takes a connection's turn. Returns the time until its next one, and its round then.
-fn advance(
-    context: &mut Context<'_>,
-    counters: &mut ServerProbeCounters,
-    record: &Record,
-    round: Round,
-) -> Option<(Duration, Round)> {
-    let began = round.began.unwrap_or(context.now);
-    let is_alive = !record.is_dormant() && idle_time(record) < SILENCE + (context.now - began);
-    if is_alive {
-        let pause = match round.turns {
-            0 => SILENCE,
-            1..=SERVER_TURNS => ROUND_EVERY,
-            // Only the client has answered. So does one in `TIME_WAIT`, and each probe would restart that state.
-            _ => TIME_WAIT,
-        };
-        return Some((pause, Round::default()));
-    }
-    match round.turns {
-        ..SERVER_TURNS if keeps_half_closed(context.view) => counters.send(context, record, HARMLESS_PROBE),
-        ..SERVER_TURNS => {}
-        turn if turn < SERVER_TURNS + CLIENT_TURNS => {
-            _ = context.forwarder.send_to_client(&context.planner.client_probe(record));
-        }
-        // The backup forwards the answer of a client that was silent, and reports it only if the record was dormant.
-        turn if turn < TURNS => context.replicator.query_backups(record),
-        // The further turn keeps the dormant record from beginning another round.
-        TURNS if !record.is_dormant() => context.actions.push(Action::MakeDormant(*record)),
-        _ => return None,
-    }
-    Some((PROBE_EVERY, Round { turns: round.turns + 1, began: Some(began) }))
 }
 
 /// Whether the record does not show if its connection is open.
 const fn is_in_doubt(record: &Record) -> bool {
-    record.is_half_closed() || record.is_dormant() && matches!(record.state, FlowState::Established)
-}
-
-fn idle_time(record: &Record) -> Duration {
-    Duration::from_millis(record.idle_ms.into())
+    record.is_dormant() && (record.is_half_closed() || matches!(record.state, FlowState::Established))
 }

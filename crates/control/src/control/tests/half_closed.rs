@@ -56,10 +56,13 @@ impl Connection {
     }
 
     fn dormant() -> Self {
-        let mut this = Self::open();
-        this.cluster.pass(with_report_delay(SHORT_IDLE) + 6 * TICK);
-        assert_eq!(this.phases(), ["dormant"; 2]);
-        this
+        Self::open().until_dormant()
+    }
+
+    fn until_dormant(mut self) -> Self {
+        self.run(with_report_delay(SHORT_IDLE) + 6 * TICK, End::Silent, End::Silent);
+        assert_eq!(self.phases(), ["dormant"; 2]);
+        Self { server_probes: 0, client_probes: 0, ..self }
     }
 
     fn record(&self, member: u32) -> Option<Record> {
@@ -125,42 +128,48 @@ impl Connection {
     }
 }
 
+/// A SYN could confuse the connection tracking of its server.
 #[test]
-fn half_closed_connection_gets_its_reply_whatever_answers_the_probes() {
-    for (server, phase, probes) in
-        [(End::Living, "half-closed", 4), (End::Silent, "half-closed", 4), (End::Gone, "dormant", 1)]
-    {
+fn half_closed_connection_gets_its_reply_and_its_server_no_probe() {
+    for client in [End::Living, End::Silent] {
         let mut connection = Connection::half_closed();
-        connection.run(5 * LINGER, server, End::Living);
-        assert_eq!(connection.phases(), [phase; 2], "{server:?}");
-        assert_eq!((connection.server_probes, connection.client_probes), (probes, 0), "{server:?}");
-        assert!(connection.passes_a_reply(2), "{server:?}");
+        connection.drain();
+        connection.run(5 * LINGER, End::Gone, client);
+        assert_eq!(connection.phases(), ["half-closed"; 2], "{client:?}");
+        assert!(connection.server_probes == 0 && connection.client_probes >= 3, "{client:?}");
+        assert!(connection.passes_a_reply(2), "{client:?}");
         connection.cluster.segment(1, key(connection.n), ACK, CLIENT + 2, SERVER + 2);
         connection.cluster.step(STEP);
-        assert_eq!(connection.phases(), ["ended"; 2], "{server:?}");
+        assert_eq!(connection.phases(), ["ended"; 2], "{client:?}");
     }
 }
 
-/// This is also the negative control of the test above.
+#[test]
+fn client_without_a_socket_ends_a_half_closed_record() {
+    let mut connection = Connection::half_closed();
+    connection.run(with_report_delay(LINGER) + 2 * TICK, End::Living, End::Gone);
+    assert_eq!(connection.phases(), ["ended"; 2]);
+}
+
+/// This is also the negative control of keeping half-closed records.
 #[test]
 fn beside_an_older_member_the_linger_time_removes_a_half_closed_record() {
     // An older member may also join when the record has outlasted its linger time.
-    for (kept_for, server) in
-        [(Duration::ZERO, End::Living), (2 * LINGER, End::Living), (2 * LINGER, End::Gone)]
-    {
+    for kept_for in [Duration::ZERO, 2 * LINGER] {
         let mut connection = Connection::half_closed();
-        connection.run(kept_for, server, End::Living);
+        connection.run(kept_for, End::Living, End::Living);
         connection.cluster.set_version(3, "0.9.0");
-        let probes = connection.server_probes;
-        connection.run(2 * LINGER, server, End::Living);
-        assert_eq!([1, 2].map(|member| connection.record(member)), [None; 2], "{kept_for:?} {server:?}");
-        assert_eq!(connection.server_probes, probes);
+        let probes = connection.client_probes;
+        connection.run(2 * LINGER, End::Living, End::Living);
+        assert_eq!([1, 2].map(|member| connection.record(member)), [None; 2], "{kept_for:?}");
+        assert_eq!(connection.client_probes, probes);
     }
 }
 
 #[test]
 fn repeated_answer_to_a_harmless_probe_ends_nothing() {
-    let mut connection = Connection::half_closed();
+    let mut connection = Connection::dormant();
+    connection.drain();
     let n = connection.n;
     let probe = (0..200).find_map(|_| connection.cluster.sent_after(STEP, n).to_server).expect("a probe");
     for member in [1, 2, 3] {
@@ -195,7 +204,7 @@ fn holder_that_has_lost_a_half_closed_record_gets_it_back() {
 #[test]
 fn drain_finds_out_which_connections_are_open() {
     use End::{Gone, Living, Silent};
-    // The ends, and what becomes of a half-closed and of a dormant connection.
+    // The ends, and what becomes of a dormant connection that is half-closed, and of one that is not.
     for (server, client, expected) in [
         (Living, Living, ["half-closed", "active"]),
         (Living, Silent, ["half-closed", "active"]),
@@ -207,7 +216,7 @@ fn drain_finds_out_which_connections_are_open() {
         (Silent, Silent, ["dormant"; 2]),
     ] {
         for (mut connection, phase) in
-            [Connection::half_closed(), Connection::dormant()].into_iter().zip(expected)
+            [Connection::half_closed().until_dormant(), Connection::dormant()].into_iter().zip(expected)
         {
             connection.drain();
             for _ in 0..3 {
@@ -215,6 +224,7 @@ fn drain_finds_out_which_connections_are_open() {
                 assert_eq!(connection.phases(), [phase; 2], "{server:?} {client:?}");
             }
             assert!(connection.server_probes + connection.client_probes <= 4, "{server:?} {client:?}");
+            assert_eq!(connection.server_probes == 0, client != Silent, "{server:?} {client:?}");
         }
     }
 }
@@ -224,8 +234,8 @@ fn drain_stops_waiting_for_a_server_that_stops_answering() {
     let mut connection = Connection::half_closed();
     connection.drain();
     connection.run(2 * SHORT_IDLE, End::Living, End::Silent);
-    assert_eq!((connection.phases(), connection.client_probes), (["half-closed"; 2], 0));
-    connection.run(LINGER / 2, End::Silent, End::Silent);
+    assert_eq!((connection.phases(), connection.server_probes), (["half-closed"; 2], 1));
+    connection.run(SHORT_IDLE + LINGER, End::Silent, End::Silent);
     assert_eq!(connection.phases(), ["dormant"; 2]);
 }
 

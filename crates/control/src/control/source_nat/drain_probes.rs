@@ -1,10 +1,10 @@
-//! Finds out which dormant connections of a drained or removed backend are open, so that a drain waits for them.
+//! Finds out which half-closed and dormant connections of a drained or removed backend are open, so that a drain waits for them.
 //!
-//! The owner probes the client, and then the server. An answer as from an open socket revives the record. A client without a
-//! socket ends the record with a RST. No answer of a server ends a record.
+//! The owner probes the client, and then the server of a dormant one. An answer as from an open socket revives the record.
+//! A client without a socket ends the record with a RST. No answer of a server ends a record.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use phalanx_flow::source_nat::HARMLESS_PROBE;
 use phalanx_flow::{BackendId, FlowFlags, FlowState, Record};
@@ -22,6 +22,9 @@ use crate::control::scans::{Action, Context, read_until};
 const CLIENT_PROBES: u8 = 2;
 const PROBES: u8 = CLIENT_PROBES + 2;
 
+/// A half-closed connection is probed once it has been silent for this long. Most finish sooner.
+const SILENCE: Duration = Duration::from_secs(2);
+
 /// The probes of the drained backends' connections.
 #[derive(Debug, Default)]
 pub(in crate::control) struct DrainProbes {
@@ -29,7 +32,7 @@ pub(in crate::control) struct DrainProbes {
     backends: HashMap<(ServiceKey, BackendId), Instant>,
     /// The position of the search for their connections, while it runs.
     search: Option<ScanCursor>,
-    /// The records that have become dormant since the last turn.
+    /// The records that have become half-closed or dormant since the last turn.
     changed: Vec<Record>,
     /// The number of probes that each connection has had, by the time of the next one.
     queue: BTreeMap<(Instant, Connection), u8>,
@@ -82,7 +85,10 @@ impl DrainProbes {
             return;
         }
         let current = open_record(context, (record.key, record.created_at));
-        let Some(current) = current.filter(|current| self.concerns(context, current)) else { return };
+        let Some(current) = current.filter(|current| current.is_dormant() && self.concerns(context, current))
+        else {
+            return;
+        };
         let flags = current.flags.with(FlowFlags::LOCAL | FlowFlags::DORMANT, false);
         let revived = Record { flags, update: current.update.wrapping_add(1), idle_ms: 0, ..current };
         context.actions.push(Action::Update(vec![revived]));
@@ -108,7 +114,9 @@ impl DrainProbes {
         }
         for record in &found {
             if self.is_own(context, record) {
-                self.insert(context.now, (record.key, record.created_at), 0);
+                let idle = Duration::from_millis(record.idle_ms.into());
+                let after = if record.is_dormant() { Duration::ZERO } else { SILENCE.saturating_sub(idle) };
+                self.insert(context.now + after, (record.key, record.created_at), 0);
             }
         }
         for _ in 0..BURST {
@@ -126,7 +134,7 @@ impl DrainProbes {
             };
             if sent < CLIENT_PROBES {
                 _ = context.forwarder.send_to_client(&context.planner.client_probe(&record));
-            } else if keeps_half_closed(context.view) {
+            } else if record.is_dormant() && keeps_half_closed(context.view) {
                 counters.send(context, &record, HARMLESS_PROBE);
             }
             if sent + 1 < PROBES {
@@ -162,5 +170,5 @@ impl DrainProbes {
 
 /// Whether the record does not show if its connection is open.
 const fn is_in_doubt(record: &Record) -> bool {
-    record.is_dormant() && (record.is_half_closed() || matches!(record.state, FlowState::Established))
+    record.is_half_closed() || record.is_dormant() && matches!(record.state, FlowState::Established)
 }

@@ -147,7 +147,15 @@ fn half_closed_connection_gets_its_reply_and_its_server_no_probe() {
 #[test]
 fn client_without_a_socket_ends_a_half_closed_record() {
     let mut connection = Connection::half_closed();
-    connection.run(with_report_delay(LINGER) + 2 * TICK, End::Living, End::Gone);
+    connection.run(LINGER / 2, End::Living, End::Gone);
+    assert_eq!(connection.phases(), ["half-closed"; 2]);
+    connection.run(LINGER, End::Living, End::Gone);
+    assert_eq!(connection.phases(), ["ended"; 2]);
+
+    // A drain does not wait for the linger time.
+    let mut connection = Connection::half_closed();
+    connection.drain();
+    connection.run(LINGER / 2, End::Living, End::Gone);
     assert_eq!(connection.phases(), ["ended"; 2]);
 }
 

@@ -121,7 +121,7 @@ impl Position {
         low(now_ms).wrapping_sub(self.pace & !PACE_FLAGS)
     }
 
-    /// Notes a reply that fits and has an ACK. `is_last` means that no holder is left for it to pass.
+    /// Notes a reply that fits and has an ACK. `is_last` means that the other holder has noted it already.
     ///
     /// The other holder can go on alone if it has the right block or the right `reply_end`. The bare ACKs of an upload
     /// move only the block, so one step in each interval suffices for them. A second one follows if `reply_end` moves too.

@@ -339,8 +339,11 @@ impl<T: SourceTables> Resolution<'_, T> {
         if decision.action == Action::Keep {
             (decision.entry, decision.action) = (newest.entry, Action::NoteReply);
         }
-        let pacing = decision.entry.position.note_reply(env.packet, env.input.local.now_ms, is_last);
-        if pacing == Pacing::Report {
+        // If no member before the last one has found that the reply fits, the other holder is behind, and no step reaches it.
+        let is_checked = env.input.meta_in.backend != 0;
+        let pacing =
+            decision.entry.position.note_reply(env.packet, env.input.local.now_ms, is_last && is_checked);
+        if pacing == Pacing::Report || pacing == Pacing::Step && is_last && !is_checked {
             decision.event = Some(FlowEventKind::StepSkipped);
         }
         pacing == Pacing::Step

@@ -49,6 +49,21 @@ fn backup_learns_a_block_from_a_step_or_from_the_daemon() {
 }
 
 #[test]
+fn holder_that_is_behind_learns_the_block_from_the_one_that_passed_its_reply() {
+    let (mut cluster, reply) = opened();
+    let [owner, backup] = cluster.holders(0);
+    cluster.segment(backup, key(0), ACK, CLIENT + 1, SERVER + 1);
+    let (sequence, acknowledgment) = (SERVER + 1_000, 10 << 16);
+    cluster.segment(backup, key(0), ACK, acknowledgment, sequence);
+    assert!(cluster.segment(owner, reply, ACK, sequence, acknowledgment).to_client.is_some());
+    assert_eq!(blocks(&cluster), [1, 10]);
+    for time in [POLL, REPLICATE_AFTER, POLL] {
+        cluster.step(time);
+    }
+    assert_eq!(blocks(&cluster), [10, 10]);
+}
+
+#[test]
 fn foreign_reply_reaches_no_client_and_resets_no_server_through_any_member() {
     let (cluster, reply) = opened();
     for member in [1, 2, 3] {

@@ -113,11 +113,13 @@ pub(super) fn replies(start: &mut Start<'_>) {
         connection.assert_passes(&format!("PA seq={SERVER} ack={CLIENT} len=20"));
         connection.assert_passes(&format!("A seq={} ack={}", SERVER + 20, CLIENT + 500 * BLOCK));
         assert_eq!(connection.record().block, 600);
+        assert_eq!(connection.events(), [FlowEventKind::StepSkipped], "no other holder has seen the reply");
         let sent = CLIENT + 1_000 * BLOCK + 300;
         let answer = format!("A seq={} ack={sent}", SERVER + 1_000 * BLOCK + 1);
         connection.assert_dropped(&answer);
         connection.request(&format!("PA seq={} ack={} len=30", sent - 30, SERVER + 20));
         connection.assert_passes(&answer);
+        assert_eq!(connection.events(), [FlowEventKind::StepSkipped]);
         connection.assert_dropped(&foreign);
 
         // Negative control.

@@ -62,6 +62,19 @@ impl Record {
         self.is_active() || self.is_half_closed() && !self.is_dormant()
     }
 
+    /// The version that follows this one, as the daemon stores it when it changes the record.
+    #[must_use]
+    pub const fn next_version(&self) -> Self {
+        Self { update: self.update.wrapping_add(1), flags: self.flags.with(FlowFlags::LOCAL, false), ..*self }
+    }
+
+    /// The [next version](Self::next_version), as a packet of the client would leave it: neither idle nor dormant.
+    #[must_use]
+    pub const fn refreshed(&self) -> Self {
+        let next = self.next_version();
+        Self { flags: next.flags.with(FlowFlags::DORMANT, false), idle_ms: 0, ..next }
+    }
+
     /// How far the connection's handshake has come.
     pub const fn handshake(&self) -> Handshake {
         Handshake::of(self.state, self.update, self.backend.uses(Method::Snat))

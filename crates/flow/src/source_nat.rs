@@ -132,8 +132,8 @@ pub const fn probe_sequence(secret_hash: u64) -> u32 {
 /// record. Members of 0.9 do not recognize that answer.
 pub const HARMLESS_PROBE: u32 = 1;
 
-/// The number that the probe of such a connection's client acknowledges. A client without a socket sends it back as the
-/// sequence number of its RST (RFC 9293 §3.10.7.1).
+/// The acknowledgment number of the SYN-ACK that probes the client of a connection with this [`secret_hash`]. A client
+/// without a socket sends it back as the sequence number of its RST (RFC 9293 §3.10.7.1).
 #[inline(always)]
 pub const fn probe_acknowledgment(secret_hash: u64) -> u32 {
     secret_hash as u32

@@ -336,7 +336,12 @@ impl Items {
     /// Like [`Self::refused`], for the process that has published `bytes`.
     pub(crate) fn refused_like(&self, bytes: &[u8]) -> Option<&StoredItem> {
         let (head, _) = postcard::take_from_bytes::<ItemHead>(bytes).ok()?;
-        self.refused(head.id).filter(|item| item.head.boot == head.boot)
+        self.refused_process(head.id, head.boot)
+    }
+
+    /// Like [`Self::refused`], for the process with this boot number.
+    pub(crate) fn refused_process(&self, id: MemberId, boot: u64) -> Option<&StoredItem> {
+        self.refused(id).filter(|item| item.head.boot == boot)
     }
 
     /// Returns false if no item has ever been of a refused release.

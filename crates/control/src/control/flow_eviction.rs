@@ -94,8 +94,8 @@ impl Control {
                 && (current.created_at, current.backend) == (selected.created_at, selected.backend)
         };
         let Some(current) = self.forwarder.get(&selected.key).filter(is_same) else { return };
-        let flags = current.flags.with(FlowFlags::LOCAL, false).with(FlowFlags::EVICTED, true);
-        let evicted = Record { flags, update: current.update.wrapping_add(1), ..current };
+        let next = current.next_version();
+        let evicted = Record { flags: next.flags.with(FlowFlags::EVICTED, true), ..next };
         if owner(&*self.planner.rows.current(), &current) != Some(self.settings.local)
             || self.with_flows(now).1.upsert(&[evicted]) != [Upserted::Applied]
         {

@@ -89,8 +89,8 @@ impl OwnFlows<'_> {
     /// Makes the flow table's current record of a flow dormant, and returns the new version. Returns `None` if it
     /// [may not become dormant](Record::may_become_dormant), or the flow table refuses the new version.
     pub(super) fn set_dormant(&mut self, current: &Record) -> Option<Record> {
-        let flags = current.flags.with(FlowFlags::LOCAL, false).with(FlowFlags::DORMANT, true);
-        let dormant = Record { flags, update: current.update.wrapping_add(1), ..*current };
+        let next = current.next_version();
+        let dormant = Record { flags: next.flags.with(FlowFlags::DORMANT, true), ..next };
         if !current.may_become_dormant() || self.upsert(&[dormant]) != [Upserted::Applied] {
             return None;
         }

@@ -99,9 +99,10 @@ impl ResetProbes {
             context.actions.push(Action::MakeDormant(record));
             return;
         }
-        match context.forwarder.send_to_client(&context.planner.client_probe(&record)) {
-            Ok(()) => self.counters.sent += 1,
-            Err(_) => self.counters.failed += 1,
+        if context.probe_client(&record) {
+            self.counters.sent += 1;
+        } else {
+            self.counters.failed += 1;
         }
         self.probed.push_back(Probed { record, probes: probes + 1, next: context.now + PROBE_EVERY });
     }

@@ -13,7 +13,7 @@
 use std::ops::{Deref, DerefMut};
 use std::time::Instant;
 
-use phalanx_flow::{BackendId, FlowFlags, FlowState, Record, Upserted};
+use phalanx_flow::{BackendId, FlowState, Record, Upserted};
 use phalanx_forwarder::{Forwarder, RowSet, STALE_AFTER, ScanCursor, ServiceKey};
 use phalanx_membership::View;
 use phalanx_replication::{Flows as _, Replicator, TransferPlan};
@@ -73,6 +73,13 @@ pub(super) struct Context<'a> {
     pub(super) activity: Activity,
     /// What the scan leaves to [`Control`], in this order.
     pub(super) actions: Vec<Action>,
+}
+
+impl Context<'_> {
+    /// Sends a probe to the record's client. Returns whether the host has sent it.
+    pub(super) fn probe_client(&self, record: &Record) -> bool {
+        self.forwarder.send_to_client(&self.planner.client_probe(record)).is_ok()
+    }
 }
 
 /// What else the member is doing, which a scan may have to wait for.
@@ -260,10 +267,8 @@ impl Control {
             Action::End(current) => {
                 let local = self.settings.local;
                 self.connection_log.handle_end_by_server(local, &self.planner, &*self.forwarder, &current);
-                let flags = current.flags.with(FlowFlags::LOCAL | FlowFlags::DORMANT, false);
-                let update = current.update.wrapping_add(1);
                 // With its old idle time, the record could expire here before the other holders have it.
-                let ended = Record { state: FlowState::Reset, update, flags, idle_ms: 0, ..current };
+                let ended = Record { state: FlowState::Reset, ..current.refreshed() };
                 self.update_records(now, vec![ended]);
             }
             Action::MoveSyn { moved, sequence } => {

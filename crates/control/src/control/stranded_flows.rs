@@ -6,10 +6,11 @@
 
 use std::time::{Duration, Instant};
 
-use phalanx_flow::{FlowFlags, FlowState, Record};
+use phalanx_flow::Record;
 
 use super::Control;
 use super::interval_timer::Interval;
+use super::source_nat::server_probes::is_open;
 
 /// The time between two attempts. Each reads the half-open table.
 const RETRY_EVERY: Duration = Duration::from_secs(1);
@@ -34,16 +35,11 @@ impl Control {
         }
         self.stranded.refused = Some(refused);
         let mut records = self.forwarder.half_open();
-        records.retain(|record| matches!(record.state, FlowState::Established | FlowState::Closing));
+        records.retain(is_open);
         // The order decides which records get the room, and runs must be reproducible.
         records.sort_unstable_by_key(|record| record.key);
-        let next_version = |record: &Record| Record {
-            update: record.update.wrapping_add(1),
-            flags: record.flags.with(FlowFlags::LOCAL, false),
-            ..*record
-        };
         if !records.is_empty() {
-            self.update_records(now, records.iter().map(next_version).collect());
+            self.update_records(now, records.iter().map(Record::next_version).collect());
         }
     }
 }

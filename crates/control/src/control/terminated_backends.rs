@@ -7,7 +7,7 @@
 use std::collections::HashSet;
 use std::time::Instant;
 
-use phalanx_flow::{BackendId, FlowFlags, FlowState, Method, Record};
+use phalanx_flow::{BackendId, FlowState, Method, Record};
 use phalanx_forwarder::ServiceKey;
 
 use super::removed_backends::lists_agree;
@@ -87,7 +87,6 @@ fn is_terminated(planner: &Planner, backends: &Backends, record: &Record) -> boo
 
 /// Returns the record as a FIN of the client would leave it. With source NAT that would only half close it, so it is reset.
 fn closed(record: &Record) -> Record {
-    let flags = FlowFlags(record.flags.0 & !(FlowFlags::LOCAL | FlowFlags::DORMANT));
     let state = if record.backend.uses(Method::Snat) { FlowState::Reset } else { FlowState::Closing };
-    Record { state, update: record.update.wrapping_add(1), flags, idle_ms: 0, ..*record }
+    Record { state, ..record.refreshed() }
 }

@@ -34,7 +34,7 @@ impl<T: Tables> Resolution<'_, T> {
     }
 
     /// Whether the packet is a RST that the server of an open connection would probably ignore (RFC 5961 §3.2), as a
-    /// middlebox may send one. The RST that answers a member's probe is none.
+    /// middlebox may send one. The client's answer to a member's probe is not a stray RST.
     #[inline(always)]
     pub(super) fn is_stray_reset(&self) -> bool {
         let (env, records) = (&self.facts.env, self.facts.records);

@@ -56,7 +56,7 @@ impl OldMember {
 impl Membership {
     /// Returns true if this process is known to run a version before 0.9.
     pub(super) fn refuses(&self, process: &Identity) -> bool {
-        self.items.lock().refused(process.id).is_some_and(|item| item.head.boot == process.boot)
+        self.items.lock().refused_process(process.id, process.boot).is_some()
     }
 
     /// Takes the members out of SWIM whose items have shown them to be too old. It runs before the view is built.

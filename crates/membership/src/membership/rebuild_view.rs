@@ -206,12 +206,8 @@ impl Membership {
             match (before, after) {
                 (Some(before), None) => {
                     // A refused member is in the view until its item arrives. Its removal is no failure.
-                    let is_refused = !before.known
-                        && self
-                            .items
-                            .lock()
-                            .refused(before.id)
-                            .is_some_and(|item| item.head.boot == before.boot);
+                    let is_refused =
+                        !before.known && self.items.lock().refused_process(before.id, before.boot).is_some();
                     let reason = if before.state == MemberState::Leaving || is_refused {
                         DownReason::Left
                     } else {

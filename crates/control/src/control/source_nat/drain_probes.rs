@@ -89,9 +89,7 @@ impl DrainProbes {
         else {
             return;
         };
-        let flags = current.flags.with(FlowFlags::LOCAL | FlowFlags::DORMANT, false);
-        let revived = Record { flags, update: current.update.wrapping_add(1), idle_ms: 0, ..current };
-        context.actions.push(Action::Update(vec![revived]));
+        context.actions.push(Action::Update(vec![current.refreshed()]));
     }
 
     /// Queues the connections that are newly in doubt, and sends the probes that are due.
@@ -133,7 +131,7 @@ impl DrainProbes {
                 continue;
             };
             if sent < CLIENT_PROBES {
-                _ = context.forwarder.send_to_client(&context.planner.client_probe(&record));
+                context.probe_client(&record);
             } else if record.is_dormant() && keeps_half_closed(context.view) {
                 counters.send(context, &record, HARMLESS_PROBE);
             }

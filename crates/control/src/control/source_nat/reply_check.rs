@@ -7,12 +7,12 @@ use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use phalanx_flow::position::{STEP_INTERVAL_MS, UNKNOWN_BLOCK};
-use phalanx_flow::{FlowKey, FlowState, Record};
+use phalanx_flow::{FlowKey, Record};
 use phalanx_forwarder::RowSet;
 use phalanx_membership::Release;
 use phalanx_replication::RateLimit;
 
-use super::server_probes::PER_SECOND;
+use super::server_probes::{PER_SECOND, is_open};
 use crate::control::Control;
 use crate::control::scans::Context;
 
@@ -54,7 +54,7 @@ impl ReplyCheck {
             self.probed.insert(record.key);
             self.probed_until.push_back((context.now + PROBE_EVERY, record.key));
             // A probe that the host cannot send is repeated at the server's next retransmission.
-            _ = context.forwarder.send_to_client(&context.planner.client_probe(record));
+            context.probe_client(record);
         }
     }
 
@@ -90,8 +90,4 @@ impl Control {
         });
         self.forwarder.forget_blocks(&keys);
     }
-}
-
-const fn is_open(record: &Record) -> bool {
-    matches!(record.state, FlowState::Established | FlowState::Closing)
 }

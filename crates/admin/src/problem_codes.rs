@@ -151,7 +151,7 @@ codes! {
         "Another tc program has attached in front of a member's, and has passed its packets to the host"
         "Make that program return TC_ACT_UNSPEC for the packets that it does not handle, or attach it last";
     /// See [blocking clients](../operate/security.md#block-clients).
-    BlocksIgnored = "blocks_ignored" Warning raise_after 5
+    BlocksIgnored = "blocks_ignored" Warning
         "No longer reported, because every member of a cluster supports `phalanx block`"
         "Remove any alert on this code";
     NoNextHop = "no_next_hop" Warning

@@ -142,10 +142,10 @@ pub fn translate<F: Frame>(
     written(frame.update_checksum(at, change, checksum))
 }
 
-/// Lowers the MSS of a SYN or SYN-ACK, so that its receiver's segments can be handed off over a path with this `mtu`. Only
-/// an MSS in the first option is changed, which is where the common TCP stacks put it.
+/// Lowers the MSS of a SYN or SYN-ACK, so that its receiver's segments can be handed off over a path with this `mtu`, and
+/// to at most `bound`, unless that is 0. Only an MSS in the first option is changed, which is where the common TCP stacks put it.
 #[inline(always)]
-pub fn clamp_mss<F: Frame>(frame: &mut F, packet: &Packet, mtu: u16, checksum: Checksum) {
+pub fn clamp_mss<F: Frame>(frame: &mut F, packet: &Packet, mtu: u16, bound: u16, checksum: Checksum) {
     const MSS_OPTION: [u8; 2] = [2, 4];
     const TCP_HEADER: u16 = 20;
     if packet.tcp_flags() & tcp_flags::SYN == 0
@@ -154,7 +154,8 @@ pub fn clamp_mss<F: Frame>(frame: &mut F, packet: &Packet, mtu: u16, checksum: C
         return;
     }
     let ip_header: u16 = if packet.key.family == 4 { 20 } else { 40 };
-    let limit = mtu.saturating_sub(ip_header.wrapping_add(TCP_HEADER).wrapping_add(hand_off_overhead(6)));
+    let fits = mtu.saturating_sub(ip_header.wrapping_add(TCP_HEADER).wrapping_add(hand_off_overhead(6)));
+    let limit = if bound == 0 { fits } else { fits.min(bound) };
     let l4 = usize::from(packet.l4_offset);
     let option = l4.wrapping_add(TCP_HEADER.into());
     let Some([kind, length, m0, m1]) = frame.read(option) else { return };

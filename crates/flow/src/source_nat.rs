@@ -27,7 +27,7 @@ pub const SYN_COPY_BYTES: usize = 128;
 /// The number of SYNs of which a forwarder keeps a copy. That covers 50 ms of 300,000 connections per second.
 pub const SYN_COPIES: u32 = 1 << 14;
 
-/// A service's source addresses: an aligned block of 8 or 16.
+/// A service's source addresses, an aligned block of 8 or 16, and the segment size of its connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(C, align(8))]
 pub struct SourcePool {
@@ -36,7 +36,9 @@ pub struct SourcePool {
     /// The number of addresses, or 0 if the service has no pool.
     pub size: u8,
     /// Padding, always zero.
-    pub reserved: [u8; 7],
+    pub reserved: [u8; 5],
+    /// The bound for [`clamp_mss`](crate::nat::clamp_mss), or 0 for none.
+    pub mss: u16,
 }
 
 impl SourcePool {
@@ -45,7 +47,7 @@ impl SourcePool {
 
     /// The pool of `size` addresses from `first` on.
     pub const fn new(first: [u8; 16], size: u8) -> Self {
-        Self { first, size, reserved: [0; 7] }
+        Self { first, size, reserved: [0; 5], mss: 0 }
     }
 
     /// The source of the flow with this row and source number, if the pool has that number.

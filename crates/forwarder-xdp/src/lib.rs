@@ -119,6 +119,8 @@ const _: () = assert!(
         && drops::NOT_JOINED == Reason::NotJoined as usize
         && drops::SOURCE_NOT_ALLOWED == Reason::SourceNotAllowed as usize
         && drops::FOREIGN_REPLY == Reason::ForeignReply as usize
+        && drops::NO_ROOM == Reason::NoRoom as usize
+        && drops::FRAGMENTED_REPLY == Reason::FragmentedReply as usize
         // The program takes these numbers from `flow`.
         && DropReason::NoService as usize == Reason::NoService as usize
         && DropReason::NoBackend as usize == Reason::NoBackend as usize

@@ -274,9 +274,12 @@ impl PuntHandler {
             }
             punt::ECHO => Verdict::EchoReply,
             punt::RESET => Verdict::Reset(self.backend_of(head).unwrap_or(BackendIndex::NONE)),
-            punt::REFUSE => {
+            punt::REFUSE | punt::NO_ROOM => {
                 if let Ok(packet) = parse(frame, link(head)) {
                     self.engine.note_unserved_client(&packet);
+                }
+                if head.why == punt::NO_ROOM {
+                    return;
                 }
                 Verdict::Drop(phalanx_flow::decide::DropReason::NoBackend)
             }

@@ -11,7 +11,7 @@ pub enum Drop {
     /// The packet is for a VIP, but no service has its port and protocol. Or it is for a source address, and no connection has
     /// its port.
     NoService = 0,
-    /// The service has no backends, or all are drained or have weight 0. Or source NAT has no free source, or no room in the flow table.
+    /// The service has no backends, or all are drained or have weight 0. Or source NAT has no free source.
     /// Or the connection has no record, and a suspected member may have chosen its backend.
     /// Or a database's new connections wait for one writer.
     NoBackend,
@@ -47,10 +47,16 @@ pub enum Drop {
     /// With source NAT, a reply's sequence numbers do not fit the connection that has its source. It is from an earlier
     /// client's socket, or forged.
     ForeignReply,
+    /// With source NAT, the flow table of the owner or the backup has no room for a new connection. The client retransmits.
+    NoRoom,
+    /// With source NAT, a backend's reply was fragmented. The service's `mss` prevents that.
+    FragmentedReply,
+    /// The member's input firewall refused the first packet of a flow.
+    Firewall,
 }
 
 /// Number of [`Drop`] reasons.
-pub const DROPS: usize = 17;
+pub const DROPS: usize = 20;
 
 impl Drop {
     /// All reasons, in numeric order.
@@ -72,6 +78,9 @@ impl Drop {
         Self::SourceNotAllowed,
         Self::NoRoute,
         Self::ForeignReply,
+        Self::NoRoom,
+        Self::FragmentedReply,
+        Self::Firewall,
     ];
 
     /// The reason for a packet that the kernel's routing refused.
@@ -103,6 +112,9 @@ impl Drop {
             Self::SourceNotAllowed => "source_not_allowed",
             Self::NoRoute => "no_route",
             Self::ForeignReply => "foreign_reply",
+            Self::NoRoom => "no_room",
+            Self::FragmentedReply => "fragmented_reply",
+            Self::Firewall => "firewall",
         }
     }
 }
@@ -116,6 +128,8 @@ impl From<DropReason> for Drop {
             DropReason::NotJoined => Self::NotJoined,
             DropReason::SourceNotAllowed => Self::SourceNotAllowed,
             DropReason::ForeignReply => Self::ForeignReply,
+            DropReason::NoRoom => Self::NoRoom,
+            DropReason::FragmentedReply => Self::FragmentedReply,
         }
     }
 }

@@ -239,6 +239,15 @@ settings! {
         ///
         /// Default: `false`.
         pub fragment: Option<bool> => bool { default: false, read: boolean },
+        /// With method `snat`: the largest TCP segment in either direction, in bytes of payload. Set it if clients or backends
+        /// are behind a tunnel that drops ICMP errors, or that fragments replies. It applies to new connections.
+        ///
+        /// Value: 536 to 65495. Default: what the members' own links allow.
+        pub mss: Option<u32> => Option<u32> {
+            default: None,
+            read: optional(integer(536..=65_495)),
+            since: V0_10,
+        },
         /// With `owner_site = "entry"` or `"local"`, new connections use the entry site's backends while at least this percentage of
         /// them, by weight, is healthy. Otherwise they use the backends of all sites.
         ///

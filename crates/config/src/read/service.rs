@@ -105,6 +105,11 @@ pub(crate) fn service(
     service.site_sources = source.sites;
     super::service_sites::follow_addresses(section, &mut service);
     service.retries = super::source_prefix::retries(section, &service);
+    if method.is_some_and(|method| method != Method::Snat) {
+        let message =
+            "applies only with method = \"snat\", because members see both directions only there: remove it";
+        section.conflict("mss", message);
+    }
     if service.on_members.is_some() && method.is_some() {
         on_members::check(section, &service);
     }

@@ -78,6 +78,7 @@ fn service() -> Service {
             denied_sources: Arc::default(),
             direct_clients: Arc::default(),
             protocol: phalanx_flow::key::TCP,
+            mss: None,
             idle: IDLE,
             linger: LINGER,
             dormant: Duration::ZERO,

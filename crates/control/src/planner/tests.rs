@@ -363,6 +363,7 @@ pub(super) fn service(backends: &[u8]) -> Service {
             denied_sources: Arc::default(),
             direct_clients: Arc::default(),
             protocol: TCP,
+            mss: None,
             idle: Duration::from_secs(900),
             linger: Duration::from_secs(60),
             dormant: Duration::ZERO,

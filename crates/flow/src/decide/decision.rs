@@ -76,7 +76,7 @@ impl HandOff {
 pub enum DropReason {
     /// The destination is a VIP, but no service has this port and protocol.
     NoService = 0,
-    /// The service has no backend, or source NAT has no free source in the flow's row or no room for its record.
+    /// The service has no backend, or source NAT has no free source in the flow's row.
     NoBackend = 1,
     /// The destination is a VIP, but the protocol is not load-balanced.
     Protocol = 2,
@@ -90,6 +90,10 @@ pub enum DropReason {
     SourceNotAllowed = 4,
     /// With source NAT, the reply's sequence numbers do not fit the connection that has its source.
     ForeignReply = 5,
+    /// With source NAT, a holder's flow table has no room for the record that a SYN needs.
+    NoRoom = 6,
+    /// With source NAT, the packet is the first fragment of a reply. The other fragments lack the port that names the client.
+    FragmentedReply = 7,
 }
 
 /// The change to the flow table or the flow cache.

@@ -77,15 +77,18 @@ fn packet_without_a_flow_is_refused() {
 }
 
 #[test]
-fn mss_of_a_syn_leaves_room_for_a_hand_off() {
+fn mss_of_a_syn_leaves_room_for_a_hand_off_and_stays_within_the_bound() {
     use etherparse::TcpOptionElement::{MaximumSegmentSize, Noop};
 
     let room = 1500 - 40 - hand_off_overhead(6);
-    for (options, mtu, expected) in [
-        (&[MaximumSegmentSize(1460)][..], 1500, [MaximumSegmentSize(room)].to_vec()),
-        (&[MaximumSegmentSize(1460)], 1600, [MaximumSegmentSize(1460)].to_vec()),
-        (&[MaximumSegmentSize(536)], 1500, [MaximumSegmentSize(536)].to_vec()),
-        (&[Noop, Noop, Noop, Noop], 1500, [Noop, Noop, Noop, Noop].to_vec()),
+    for (options, mtu, bound, expected) in [
+        (&[MaximumSegmentSize(1460)][..], 1500, 0, [MaximumSegmentSize(room)].to_vec()),
+        (&[MaximumSegmentSize(1460)], 1600, 0, [MaximumSegmentSize(1460)].to_vec()),
+        (&[MaximumSegmentSize(536)], 1500, 0, [MaximumSegmentSize(536)].to_vec()),
+        (&[MaximumSegmentSize(1460)], 1500, 1200, [MaximumSegmentSize(1200)].to_vec()),
+        (&[MaximumSegmentSize(1460)], 1500, 1450, [MaximumSegmentSize(room)].to_vec()),
+        (&[MaximumSegmentSize(536)], 1500, 1200, [MaximumSegmentSize(536)].to_vec()),
+        (&[Noop, Noop, Noop, Noop], 1500, 0, [Noop, Noop, Noop, Noop].to_vec()),
     ] {
         let syn = |options: &[_]| {
             let builder =
@@ -96,7 +99,13 @@ fn mss_of_a_syn_leaves_room_for_a_hand_off() {
         };
         let mut bytes = syn(options);
         let (packet, length) = (parse(&bytes[..], Link::Ip).unwrap(), bytes.len());
-        clamp_mss(&mut FrameBuf::new(&mut bytes, 0, length).unwrap(), &packet, mtu, Checksum::Complete);
-        assert_eq!(bytes, syn(&expected), "{options:?} with MTU {mtu}");
+        clamp_mss(
+            &mut FrameBuf::new(&mut bytes, 0, length).unwrap(),
+            &packet,
+            mtu,
+            bound,
+            Checksum::Complete,
+        );
+        assert_eq!(bytes, syn(&expected), "{options:?} with MTU {mtu} and the bound {bound}");
     }
 }

@@ -50,7 +50,7 @@ pub fn claim_source<T: SourceTables>(
     let own = &context.records.own;
     let has_room = own.source == Source::FlowTable && own.entry.flow_state() != FlowState::HalfOpen;
     if env.is_syn() && !has_room && !tables.take_room(&decision.key) {
-        drop_syn(decision, DropReason::NoBackend);
+        drop_syn(decision, DropReason::NoRoom);
         return false;
     }
     claim.source = SourceKey::new(backend, env.row_number(0) as u16, decision.source);

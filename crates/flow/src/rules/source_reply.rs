@@ -38,14 +38,13 @@ const MAX_EARLY_DATA: u32 = 1 << 20;
 
 const SYN_ACK: u8 = tcp_flags::SYN | tcp_flags::ACK;
 
-/// Whether the packet may be a reply to a source: an unfragmented TCP segment, or an ICMP error about one, that the
+/// Whether the packet may be a reply to a source: a TCP segment, or an ICMP error about one, that the
 /// decision has dropped because no service has its destination.
 #[inline(always)]
 pub const fn may_be_reply(packet: &Packet, decision: &Decision) -> bool {
     matches!(decision.verdict, Verdict::Drop(DropReason::NoService))
         && packet.key.protocol == TCP
         && matches!(packet.kind, PacketKind::Tcp { .. } | PacketKind::IcmpError)
-        && matches!(packet.fragment, Fragment::Whole)
 }
 
 /// Finds the record and the holders for a packet that [may be a reply](may_be_reply). Takes the arguments that the
@@ -62,6 +61,10 @@ pub fn gather_reply<T: SourceTables>(
     let Some(source) = SourceKey::of_reply(&packet.key, tables.pool_size(&packet.key.destination)) else {
         return false;
     };
+    if !matches!(packet.fragment, Fragment::Whole) {
+        decision.refuse(DropReason::FragmentedReply);
+        return false;
+    }
     claim.source = source;
     let PacketContext { input, records, holders, .. } = context;
     (records.newest.source, records.backend_unknown) = (Source::None, false);

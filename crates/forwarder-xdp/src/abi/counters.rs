@@ -108,6 +108,10 @@ pub mod drops {
     pub const SOURCE_NOT_ALLOWED: usize = 14;
     /// `Drop::ForeignReply`.
     pub const FOREIGN_REPLY: usize = 16;
+    /// `Drop::NoRoom`.
+    pub const NO_ROOM: usize = 17;
+    /// `Drop::FragmentedReply`.
+    pub const FRAGMENTED_REPLY: usize = 18;
     /// The frame has too little headroom for the outer headers.
     pub const TRANSMIT: usize = 10;
 }

@@ -16,6 +16,8 @@ pub mod punt {
     pub const RESET: u8 = 6;
     /// The service has no backend, and refuses new flows. The daemon answers with a RST or an ICMP error.
     pub const REFUSE: u8 = 16;
+    /// The program has dropped a SYN for lack of room. The daemon notes its client for the connection log.
+    pub const NO_ROOM: u8 = 17;
     /// A NAT backend's reply that the program cannot translate or send. The daemon does both.
     pub const NAT_REPLY: u8 = 7;
     /// A packet for a NAT backend is an ICMP error, or has an incomplete checksum.

@@ -419,7 +419,7 @@ impl Batch<'_> {
         self.count(decision.outcome);
         if let Verdict::Drop(reason) = decision.verdict {
             self.engine.counters.count_drop(reason.into());
-            if reason == DropReason::NoBackend {
+            if matches!(reason, DropReason::NoBackend | DropReason::NoRoom) {
                 self.engine.note_unserved_client(packet);
             }
         }

@@ -42,7 +42,7 @@ impl Engine {
         std::mem::take(&mut lock(&self.unserved.0).clients)
     }
 
-    /// Notes a packet that the decision has dropped for lack of a backend.
+    /// Notes a packet that the decision has dropped for lack of a backend, a source or room for its record.
     #[cold]
     pub fn note_unserved_client(&self, packet: &Packet) {
         let sequence = match packet.kind {

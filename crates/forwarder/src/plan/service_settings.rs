@@ -33,6 +33,8 @@ pub struct ServiceSettings {
     pub direct_clients: Arc<[IpNet]>,
     /// The source addresses for backends with source NAT: a prefix of 8 or 16.
     pub source: Option<IpNet>,
+    /// With source NAT, the highest MSS that client and backend learn of each other.
+    pub mss: Option<u16>,
     /// The idle timeout: a flow expires when no owner or backup has seen a packet for this long.
     pub idle: Duration,
     /// How much longer a [dormant](phalanx_flow::FlowFlags::DORMANT) record is kept.
@@ -69,7 +71,8 @@ impl ServiceSettings {
     pub fn source_pool(&self) -> SourcePool {
         self.source.map_or(SourcePool::NONE, |prefix| {
             let size = source_addresses(Some(prefix)).count() as u8;
-            SourcePool::new(phalanx_flow::key::octets(prefix.network()).0, size)
+            let first = phalanx_flow::key::octets(prefix.network()).0;
+            SourcePool { mss: self.mss.unwrap_or(0), ..SourcePool::new(first, size) }
         })
     }
 

@@ -77,8 +77,8 @@ impl<S: Sink> Processor<'_, '_, S> {
         if is_too_big {
             return self.refuse(frame, packet, IcmpError::TooBig { mtu: next_hop.mtu });
         }
-        if outer.method == Method::Snat {
-            nat::clamp_mss(frame, packet, next_hop.mtu, checksum_of(packet, offload));
+        if outer.method == Method::Snat && packet.tcp_flags() & tcp_flags::SYN != 0 {
+            self.clamp_mss(frame, packet, &packet.key, next_hop.mtu, offload);
         }
         let to = FlowKey {
             source: source.address,
@@ -170,9 +170,22 @@ impl<S: Sink> Processor<'_, '_, S> {
         if packet.tcp_flags() & tcp_flags::SYN != 0
             && let Some(mtu) = self.mtu_towards_client(to)
         {
-            nat::clamp_mss(frame, packet, mtu, checksum_of(packet, offload));
+            self.clamp_mss(frame, packet, &to.reversed(), mtu, offload);
         }
         self.send_reply(frame, packet, to, offload);
+    }
+
+    /// Lowers the MSS of the SYN or SYN-ACK of `flow` to what `mtu` and the flow's service allow.
+    fn clamp_mss(
+        &self,
+        frame: &mut FrameBuf<'_>,
+        packet: &Packet,
+        flow: &FlowKey,
+        mtu: u16,
+        offload: Offload,
+    ) {
+        let bound = self.batch.plan().service_of(flow).map_or(0, |service| service.source_pool().mss);
+        nat::clamp_mss(frame, packet, mtu, bound, checksum_of(packet, offload));
     }
 
     /// The MTU of the route for packets with the tuple `to`, or `None` if there is no route.

@@ -324,6 +324,7 @@ pub(super) fn services(settings: &Settings, node: &Node) -> Vec<Service> {
                     .parse()
                     .ok()
                     .filter(|_| settings.snat),
+                mss: None,
                 idle: settings.idle,
                 dormant: settings.dormant(),
                 linger: settings.linger,

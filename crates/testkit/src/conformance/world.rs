@@ -223,6 +223,7 @@ impl World {
                 denied_sources: Arc::default(),
                 direct_clients: Arc::default(),
                 dormant: Duration::from_secs(3_600),
+                mss: None,
                 idle: Duration::from_secs(60),
                 linger: Duration::from_secs(10),
                 reset_linger: Duration::from_secs(1),

@@ -127,6 +127,13 @@ pub(super) fn execute<H: Hook>(ctx: &H, counters: &mut CpuCounters, work: &mut W
         Verdict::Drop(DropReason::NotJoined) => drop::<H>(counters, drops::NOT_JOINED),
         Verdict::Drop(DropReason::SourceNotAllowed) => drop::<H>(counters, drops::SOURCE_NOT_ALLOWED),
         Verdict::Drop(DropReason::ForeignReply) => drop::<H>(counters, drops::FOREIGN_REPLY),
+        Verdict::Drop(DropReason::NoRoom) if work.lookups.refuses.get() != 0 => {
+            drop::<H>(counters, drops::NO_ROOM);
+            work.why = punt::NO_ROOM;
+            tail_call(ctx, counters, stage::PUNT)
+        }
+        Verdict::Drop(DropReason::NoRoom) => drop::<H>(counters, drops::NO_ROOM),
+        Verdict::Drop(DropReason::FragmentedReply) => drop::<H>(counters, drops::FRAGMENTED_REPLY),
         Verdict::Drop(DropReason::NoBackend) if work.lookups.refuses.get() != 0 => {
             drop::<H>(counters, DropReason::NoBackend as usize);
             work.why = punt::REFUSE;

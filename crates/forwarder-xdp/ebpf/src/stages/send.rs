@@ -59,7 +59,7 @@ pub(super) fn forward_stage<H: Hook>(ctx: &H) -> u32 {
         if let Err(error) = source_nat::translate(ctx, &work.packet, Side::Source, &source, hop.mtu) {
             return sent(ctx, counters, work, &hop, Err(error));
         }
-        source_nat::clamp_mss(ctx, &work.packet, hop.mtu);
+        source_nat::clamp_mss(ctx, header, work, hop.mtu);
     }
     let port = u16::from_be_bytes(backend.port_be);
     let outer = Outer::new(method, backend.family, backend.source, backend.address, port, work.decision.hash);

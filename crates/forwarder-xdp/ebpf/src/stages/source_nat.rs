@@ -39,7 +39,7 @@ pub(super) fn claim_stage<H: Hook>(ctx: &H) -> u32 {
         counters.table_full = counters.table_full.wrapping_add(1);
         // This member could translate no reply, so the connection would depend on the other holder.
         if matches!(work.packet.kind, PacketKind::TcpSyn) {
-            drop_syn(&mut work.decision, DropReason::NoBackend);
+            drop_syn(&mut work.decision, DropReason::NoRoom);
         }
     }
     // The barrier lets the verifier merge the paths through the claim.
@@ -108,7 +108,7 @@ pub(super) fn to_client_stage<H: Hook>(ctx: &H) -> u32 {
         && egress(ctx, route).is_some()
         && translate(ctx, packet, Side::Destination, &Side::Source.of(flow), route.mtu()).is_ok()
     {
-        clamp_mss(ctx, packet, route.mtu());
+        clamp_mss(ctx, header, work, route.mtu());
         if let Some(action) =
             send(ctx, counters, header, work.plan, packet, &Side::Destination.of(flow), route)
         {
@@ -133,10 +133,13 @@ pub(super) fn translate<H: Hook>(
 
 /// Lowers the MSS if the packet is a SYN or a SYN-ACK.
 #[inline(always)]
-pub(super) fn clamp_mss<H: Hook>(ctx: &H, packet: &Packet, mtu: u16) {
-    if packet.tcp_flags() & tcp_flags::SYN != 0 {
+pub(super) fn clamp_mss<H: Hook>(ctx: &H, header: &Header, work: &Work, mtu: u16) {
+    if work.packet.tcp_flags() & tcp_flags::SYN != 0 {
+        // A reply's decision has the flow's key, but names no service.
+        let service = services::find(header, work.plan, in_map(&work.decision.key));
+        let bound = service.map_or(0, |service| pool(work.plan, service.index).mss);
         ctx.pull_all_headers();
-        nat::clamp_mss(&mut ctx.frame(), packet, mtu, Checksum::Complete);
+        nat::clamp_mss(&mut ctx.frame(), &work.packet, mtu, bound, Checksum::Complete);
     }
 }
 
@@ -148,11 +151,16 @@ pub(super) fn source_of(header: &'static Header, work: &Work) -> Option<Endpoint
     view.source_pool(decision.service).source(row as u16, decision.source)
 }
 
+#[inline(always)]
+fn pool(plan: u32, service: u32) -> SourcePool {
+    // SAFETY: the active plan's entries are never changed.
+    unsafe { SOURCE_POOLS.get(&picks_key(plan, service)) }.copied().unwrap_or(SourcePool::NONE)
+}
+
 impl SourceTables for View<'_, false> {
     #[inline(always)]
     fn source_pool(&self, service: u32) -> SourcePool {
-        // SAFETY: the active plan's entries are never changed.
-        unsafe { SOURCE_POOLS.get(&picks_key(self.plan, service)) }.copied().unwrap_or(SourcePool::NONE)
+        pool(self.plan, service)
     }
 
     #[inline(always)]

@@ -32,6 +32,7 @@ pub(crate) fn planned(config: &Config, services: &EffectiveServices) -> Vec<Serv
             denied_sources: service.denied_sources.as_slice().into(),
             direct_clients: service.direct_clients.as_slice().into(),
             source: service.source,
+            mss: service.mss.and_then(|mss| mss.try_into().ok()),
             is_stateless: service.is_stateless,
             has_picks: service.balance == Balance::LeastConnections
                 && config.cluster.owner_site != OwnerSite::Entry,

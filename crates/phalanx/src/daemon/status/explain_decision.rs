@@ -174,6 +174,8 @@ fn describe_action(
             }
             DropReason::NoBackend => "the service has no usable backend: packets are dropped or refused",
             DropReason::Protocol => "no service on this VIP uses this protocol: packets are dropped",
+            DropReason::NoRoom => "a flow table has no room for a new connection: the SYN is dropped, and the client retransmits it",
+            DropReason::FragmentedReply => "the reply is fragmented: it is dropped",
             DropReason::ForeignReply => "the reply belongs to another connection: it is dropped",
             DropReason::SourceNotAllowed => "the client is not in the service's allowed_sources: packets are dropped",
             DropReason::NotJoined => {

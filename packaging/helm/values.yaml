@@ -73,7 +73,7 @@ podAnnotations: {}
 
 # These two need the Prometheus Operator.
 podMonitor:
-  # This also opens the read-only admin API to the nodes' networks, unless config.admin.listen is set.
+  # This serves the metrics on the nodes' port 7981, or on config.admin.health_listen.
   enabled: false
   interval: 15s
   labels: {}

@@ -7,12 +7,13 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodRouter, get, post, put};
-use axum::{Json, Router, middleware};
+use axum::{Extension, Json, Router, middleware};
 use phalanx_admin::{AdminSource, CatalogSource, Edit, Problem, ServiceSource, Tagged};
 use phalanx_config::{BackendDefinition, ServiceDefinition, ServiceDefinitions};
 
 use crate::access_level::writers_only;
 use crate::bodies::large_response;
+use crate::caller::Caller;
 use crate::edit_description::{ConditionalHeaders, EditParameters, EditResponses};
 use crate::edit_request::{Parameters, PendingEdit, TOML};
 use crate::error_response::{ApiError, accepts};
@@ -71,7 +72,8 @@ pub(crate) async fn apply<S: CatalogSource>(
 
 /// Returns the definitions of services, in the form that `POST /v1/services` accepts.
 ///
-/// The response is TOML with `Accept: application/toml`.
+/// The response is TOML with `Accept: application/toml`. A caller who may only read gets `(not shown)` for
+/// [the secrets of checks](../operate/security.md#secrets-in-health-checks).
 #[utoipa::path(
     get,
     tag = "catalog",
@@ -91,6 +93,7 @@ pub(crate) async fn apply<S: CatalogSource>(
 )]
 pub(crate) async fn export<S: AdminSource + CatalogSource>(
     State(source): State<Arc<S>>,
+    Extension(caller): Extension<Caller>,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
@@ -114,6 +117,9 @@ pub(crate) async fn export<S: AdminSource + CatalogSource>(
         preconditions.if_none_match = None;
     }
     let Tagged { mut value, etag } = source.export(sources).await?;
+    if !caller.rights.taken {
+        value.service.iter_mut().for_each(ServiceDefinition::hide_secrets);
+    }
     if let Some(site) = site {
         value.service.retain(|service| service.has_only_site(&site));
         if value.service.is_empty() && source.members().await.sites.iter().all(|known| known.name != site) {
@@ -138,6 +144,8 @@ fn toml_response(services: &ServiceDefinitions) -> Response {
 }
 
 /// Returns the definition of one service.
+///
+/// A caller who may only read gets `(not shown)` for [the secrets of checks](../operate/security.md#secrets-in-health-checks).
 #[utoipa::path(
     get,
     tag = "catalog",
@@ -153,11 +161,15 @@ fn toml_response(services: &ServiceDefinitions) -> Response {
 )]
 pub(crate) async fn get_service<S: CatalogSource>(
     State(source): State<Arc<S>>,
+    Extension(caller): Extension<Caller>,
     path: Result<Path<String>, PathRejection>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let (Path(name), preconditions) = (path?, Preconditions::of(&headers)?);
-    let Tagged { value, etag } = source.definition(&name)?;
+    let Tagged { mut value, etag } = source.definition(&name)?;
+    if !caller.rights.taken {
+        value.hide_secrets();
+    }
     let response =
         preconditions.short_response(etag.as_deref()).unwrap_or_else(|| Json(value).into_response());
     Ok(with_etag(response, etag.as_deref()))

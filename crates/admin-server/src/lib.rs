@@ -10,7 +10,7 @@
 //! | TCP without TLS | reading |
 //! | TCP with TLS | reading over HTTPS, and `/healthz` also over plain HTTP |
 //! | TCP with TLS and tokens | what the token allows over HTTPS, and `/healthz` also over plain HTTP |
-//! | `admin.health_listen` | only `/healthz`, the routes below it, and `/livez` |
+//! | `admin.health_listen` | only `/healthz`, the routes below it, `/livez` and `/metrics` |
 //!
 //! Invariant: this crate reads no flow table and contacts no peer. Its data comes from [`AdminSource`] and [`CatalogSource`].
 

@@ -56,16 +56,18 @@ pub fn router<S: AdminSource + CatalogSource>(source: Arc<S>, access: &AccessLev
 pub fn health_only_router<S: AdminSource>(source: Arc<S>) -> Router {
     let error = "this listener answers only /healthz and /livez without TLS: use https://, or the Unix socket on the \
                  member's host";
-    probes(source, error)
+    only(probes(), source, error)
 }
 
 /// Returns the routes of `admin.health_listen`.
 pub(crate) fn poller_router<S: AdminSource>(source: Arc<S>) -> Router {
-    probes(source, "this listener answers only /healthz, /healthz/services/{name} and /livez")
+    let metrics = get(metrics_text::<S>).route_layer(middleware::from_fn(compress)).fallback(no_method);
+    let error = "this listener answers only /healthz, /healthz/services/{name}, /livez and /metrics";
+    only(probes().route("/metrics", metrics), source, error)
 }
 
-/// Returns the health routes. All other paths are refused with `error`.
-fn probes<S: AdminSource>(source: Arc<S>, error: &'static str) -> Router {
+/// Returns the health routes.
+fn probes<S: AdminSource>() -> Router<Arc<S>> {
     // HAProxy's `option httpchk` sends OPTIONS by default.
     Router::new()
         .route("/healthz", get(health::<S>).options(health::<S>).fallback(no_method))
@@ -74,6 +76,11 @@ fn probes<S: AdminSource>(source: Arc<S>, error: &'static str) -> Router {
             get(service_health::<S>).options(service_health::<S>).fallback(no_method),
         )
         .route("/livez", get(liveness::<S>).options(liveness::<S>).fallback(no_method))
+}
+
+/// Serves `routes`, and refuses all other paths with `error`.
+fn only<S: AdminSource>(routes: Router<Arc<S>>, source: Arc<S>, error: &'static str) -> Router {
+    routes
         .fallback(async move || ApiError::new(StatusCode::FORBIDDEN, error))
         .layer(middleware::from_fn(negotiate_problem_type))
         .with_state(source)

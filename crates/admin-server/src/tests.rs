@@ -42,7 +42,12 @@ async fn refused(uri: &str) -> ErrorBody {
 }
 
 #[tokio::test]
-async fn listener_for_pollers_serves_only_the_health_routes() {
+async fn listener_for_pollers_serves_only_the_health_routes_and_the_metrics() {
+    let metrics = Request::get("/metrics").body(Body::empty()).unwrap();
+    assert_eq!(
+        router::poller_router(Arc::new(Fake { ready: true })).oneshot(metrics).await.unwrap().status(),
+        200
+    );
     for (path, status) in [
         ("/healthz", 200),
         ("/healthz/services/web", 503),
@@ -50,7 +55,8 @@ async fn listener_for_pollers_serves_only_the_health_routes() {
         ("/healthz/services/web?backend=ignore", 400),
         ("/healthz/services/other", 404),
         ("/v1/services", 403),
-        ("/metrics", 403),
+        ("/v1/connections", 403),
+        ("/v1/top", 403),
         ("/", 403),
     ] {
         let routes = router::poller_router(Arc::new(Fake { ready: true }));

@@ -40,6 +40,8 @@ pub struct NewCluster {
     pub route_table: Option<u32>,
     /// `member.state_dir`.
     pub state_dir: String,
+    /// `admin.health_listen`.
+    pub health_listen: Option<String>,
     /// `forwarder.kind`, or `None` for `auto`.
     pub forwarder: Option<String>,
     /// `forwarder.interfaces`, or empty for the default.
@@ -159,6 +161,10 @@ hash_seed = "{hash_seed}"
         let kind = toml::Value::from(self.forwarder.as_deref().unwrap_or("auto"));
         let interfaces = Some(self.interfaces.clone()).filter(|names| !names.is_empty());
         let interfaces = setting("interfaces", interfaces, "[\"eth0\"]");
+        let admin = self.health_listen.as_deref().map_or_else(String::new, |address| {
+            let address = toml::Value::from(address);
+            format!("[admin]\n# Serves the metrics and the health routes, and nothing else.\nhealth_listen = {address}\n\n")
+        });
         format!(
             r#"# Phalanx configuration. Every member{scope} can use this same file, with {KEY_FILE} beside it.
 # Both files are secret. Validate changes with `phalanx check`, and add services with `phalanx apply`.
@@ -178,7 +184,7 @@ state_dir = {state_dir}
 # With ECMP: the kernel routing table from which BIRD or FRR advertises the VIPs. Or add [bgp] instead.
 {route_table}
 
-[cluster]
+{admin}[cluster]
 {cluster}
 [forwarder]
 # "auto" forwards in the kernel ("tc") if the host allows it, and otherwise in user space ("rawsock").

@@ -26,6 +26,7 @@ pub(crate) mod placement;
 pub(crate) mod restart_required;
 pub(crate) mod row_rules;
 pub(crate) mod run_as;
+pub(crate) mod secrets;
 pub(crate) mod server_name;
 pub(crate) mod service_settings;
 pub(crate) mod service_spec;

@@ -17,6 +17,7 @@ pub(crate) mod kubernetes;
 pub(crate) mod member;
 pub(crate) mod on_members;
 pub(crate) mod purpose;
+mod request_fields;
 pub(crate) mod response_check;
 pub(crate) mod script_check;
 pub(crate) mod service;

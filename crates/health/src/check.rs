@@ -44,12 +44,19 @@ pub(super) async fn check<S: AsyncRead + AsyncWrite + Unpin, F: Future<Output = 
             }
             HealthKind::Http { tls: is_tls, method, path, host: configured, expect } => {
                 let host = configured.as_deref().unwrap_or(host);
-                if *is_tls {
+                let result = if *is_tls {
                     let stream = Box::pin(connect_tls(&connect, host, Application::Http1)).await?;
                     Box::pin(check_http(stream, *method, host, path, expect, deadline)).await
                 } else {
                     Box::pin(check_http(connect().await?, *method, host, path, expect, deadline)).await
-                }
+                };
+                result.map_err(|failure| match failure {
+                    // The reason quotes the body, which may repeat the path.
+                    CheckFailure::Content(reason) => {
+                        CheckFailure::Content(phalanx_config::without_repeated(&reason, [&**path]))
+                    }
+                    failure => failure,
+                })
             }
             HealthKind::Grpc { tls: is_tls, service, host: configured } => {
                 let host = configured.as_deref().unwrap_or(host);

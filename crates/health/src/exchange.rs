@@ -172,10 +172,15 @@ mod tests {
     }
 
     #[test]
-    fn reply_to_a_request_from_a_file_is_not_quoted() {
+    fn reply_to_a_request_that_may_have_a_password_is_not_quoted() {
         let request = "AUTH hunter2\r\n";
         let file = Payload::File { path: "/request".into(), content: SecretBytes(request.into()) };
-        for (send, is_quoted) in [(Payload::Text(request.to_owned()), true), (file, false)] {
+        for (send, is_quoted) in [
+            (Payload::Text("PING\r\n".to_owned()), true),
+            (Payload::Text(request.to_owned()), false),
+            (Payload::Binary(request.into()), false),
+            (file, false),
+        ] {
             let exchange = Exchange { send: Some(send), expect: Some(text("+PONG")) };
             let reason = mismatch(&exchange, b"-ERR unknown command: hunter2").unwrap();
             assert_eq!(reason.contains("hunter2"), is_quoted, "{reason}");

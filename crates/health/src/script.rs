@@ -9,7 +9,7 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_config::{CheckKey, CheckTarget, RunAs, printable, shown};
+use phalanx_config::{CheckKey, CheckTarget, RunAs, printable, shown, without_repeated};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe::{self, Receiver};
@@ -103,7 +103,7 @@ async fn run(
     drop(group);
     // A process in uninterruptible sleep outlives the signal, and keeps its slot.
     tokio::spawn(async move { drop((child.wait().await, slot)) });
-    let output = quote(output, &pipe);
+    let output = without_repeated(&quote(output, &pipe), command[1..].iter().map(String::as_str));
     let Ok(status) = ended else { return Err(CheckFailure::ScriptTimeout(limit, output)) };
     let status = status.map_err(local)?;
     match run_as.zip(change_user::failure(status, &output)) {

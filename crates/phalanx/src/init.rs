@@ -39,6 +39,9 @@ pub struct InitArgs {
     /// The packet forwarder [default: auto]
     #[arg(long, value_name = "KIND", value_parser = ["auto", "rawsock", "tc", "xdp"])]
     forwarder: Option<String>,
+    /// Serve the metrics and the health routes to other hosts on this address, such as 0.0.0.0:7981.
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    health_listen: Option<String>,
     /// The directory that stores applied services and overrides. A relative path starts at the configuration file.
     #[arg(long, value_name = "DIR", default_value = "/var/lib/phalanx")]
     state_dir: String,
@@ -54,6 +57,7 @@ pub(crate) fn command(args: InitArgs) -> ExitCode {
         name,
         answer_arp,
         route_table,
+        health_listen,
         interfaces,
         forwarder,
         state_dir,
@@ -67,6 +71,7 @@ pub(crate) fn command(args: InitArgs) -> ExitCode {
         seeds,
         answer_arp,
         route_table,
+        health_listen,
         state_dir,
         forwarder,
         interfaces,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use phalanx_admin::{BackendChange, ChangeKind, FieldChange, ServiceChange};
 use phalanx_catalog::{Author, Catalog, Definition};
+use phalanx_config::{NOT_SHOWN, REQUEST_FIELDS, may_be_secret};
 use serde_json::Value;
 
 use crate::applied::SPARE_ORDER;
@@ -111,10 +112,34 @@ fn fields(old: &str, new: &str, except: &[&str]) -> Vec<FieldChange> {
     });
     let change = |(field, old, new): (&String, Option<&String>, Option<&String>)| FieldChange {
         field: field.clone(),
-        old: old.cloned(),
-        new: new.cloned(),
+        old: old.map(|value| shown(field, value)),
+        new: new.map(|value| shown(field, value)),
     };
     differing(&old, &new).map(change).collect()
+}
+
+/// Returns a field's value, which is JSON, unless it may have the secret of a check.
+fn shown(field: &str, value: &str) -> String {
+    let is_request = field.strip_prefix("health.").is_some_and(|field| REQUEST_FIELDS.contains(&field));
+    let is_public = || serde_json::from_str::<String>(value).is_ok_and(|text| !may_be_secret(&text));
+    if is_request && !is_public() { format!("\"{NOT_SHOWN}\"") } else { value.to_owned() }
+}
+
+/// Removes the secrets from a stored event's [`summary`], which has them if version 0.9 or an earlier one wrote it.
+pub(crate) fn without_secrets(event: &str) -> String {
+    let (start, mut rest) = event.split_at(event.find("health.").unwrap_or(event.len()));
+    let mut cleaned = start.to_owned();
+    while let Some(at) = rest.find('"') {
+        let (before, quoted) = rest.split_at(at);
+        // A long event is cut off, possibly within the value.
+        let mut values = serde_json::Deserializer::from_str(quoted).into_iter::<String>();
+        let length = if matches!(values.next(), Some(Ok(_))) { values.byte_offset() } else { quoted.len() };
+        let field = before.rsplit(' ').nth(2).unwrap_or_default();
+        cleaned += before;
+        cleaned += &shown(field, &quoted[..length]);
+        rest = &quoted[length..];
+    }
+    cleaned + rest
 }
 
 /// Collects an object's values by their dotted names. Scalars and lists look the same in JSON and TOML.
@@ -135,4 +160,44 @@ fn differing<'a>(
 ) -> impl Iterator<Item = (&'a String, Option<&'a String>, Option<&'a String>)> {
     let keys: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
     keys.into_iter().map(|key| (key, old.get(key), new.get(key))).filter(|(_, old, new)| old != new)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn change_of_a_secret_is_listed_without_its_values() {
+        let service = |path: &str, send: &str| Definition {
+            settings: format!(r#"{{"name":"web","health":{{"path":"{path}"}}}}"#),
+            backends: [("10.0.1.21".to_owned(), format!(r#"{{"health":{{"send":"{send}"}}}}"#))].into(),
+        };
+        let (secret, public) = (service("/up?key=hunter2", "AUTH hunter2"), service("/up", "PING"));
+        let removal = of(Some(secret.clone()), Some(public.clone())).expect("a change");
+        assert_eq!(summary(&removal), r#"health.path = "/up", backend 10.0.1.21 health.send = "PING""#);
+        let rotation =
+            of(Some(secret.clone()), Some(service("/up?key=hunter3", "AUTH hunter2"))).expect("a change");
+        assert_eq!(summary(&rotation), r#"health.path = "(not shown)""#);
+        let others = [of(None, Some(secret.clone())), of(Some(secret), None)];
+        assert!(!format!("{removal:?} {rotation:?} {others:?}").contains("hunter"));
+    }
+
+    #[test]
+    fn stored_event_loses_its_secrets_and_nothing_else() {
+        for (stored, expected) in [
+            (
+                r#"added: health.kind = "tcp", health.send = "AUTH \"a\", b", port = 80"#,
+                r#"added: health.kind = "tcp", health.send = "(not shown)", port = 80"#,
+            ),
+            (
+                r#"removed: health.path was "/up?key=a", method was "l2""#,
+                r#"removed: health.path was "(not shown)", method was "l2""#,
+            ),
+            (r#"updated: health.path = "/up?key=hun"#, r#"updated: health.path = "(not shown)""#),
+            (r#"updated: health.path = "/primary""#, r#"updated: health.path = "/primary""#),
+            (r#"updated: linger = "5s""#, r#"updated: linger = "5s""#),
+        ] {
+            assert_eq!(without_secrets(stored), expected);
+        }
+    }
 }

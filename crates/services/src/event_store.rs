@@ -7,6 +7,7 @@ use std::time::Duration;
 use phalanx_admin::{ChangeLevel, Event, EventKind, Subject};
 use phalanx_status::History;
 
+use crate::difference;
 use crate::store::StateDirectory;
 
 /// The events' file in the state directory.
@@ -82,6 +83,9 @@ impl Writer {
         if !has_stopped && !events.is_empty() {
             let text = "this member is starting after a crash or a power failure";
             history.add(EventKind::Member, ChangeLevel::Warning, Subject::default(), text);
+        }
+        for event in events.iter_mut().filter(|event| event.kind == EventKind::Catalog) {
+            event.text = difference::without_secrets(&event.text);
         }
         history.restore(events);
         Self { directory, history, revision, written: 0, log_bytes: None }

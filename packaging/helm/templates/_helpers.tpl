@@ -11,7 +11,7 @@ app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 {{- $own := dict "member" (dict "state_dir" "/var/lib/phalanx") }}
 {{- $_ := set $own "cluster" (dict "key_file" "/etc/phalanx-secret/cluster.key" "hash_seed_file" "/etc/phalanx-secret/hash-seed") }}
 {{- if .Values.podMonitor.enabled }}
-{{- $_ := set $own "admin" (dict "listen" "0.0.0.0:7980" "allow_remote" true) }}
+{{- $_ := set $own "admin" (dict "health_listen" "0.0.0.0:7981") }}
 {{- end }}
 {{- mergeOverwrite $own (deepCopy .Values.config) | toJson }}
 {{- end }}
@@ -84,4 +84,8 @@ password_file = "/etc/phalanx-bgp/{{ . }}"
 
 {{- define "phalanx.adminPort" -}}
 {{- dig "admin" "listen" ":7980" (include "phalanx.sections" . | fromJson) | splitList ":" | last }}
+{{- end }}
+
+{{- define "phalanx.metricsPort" -}}
+{{- (include "phalanx.sections" . | fromJson).admin.health_listen | splitList ":" | last }}
 {{- end }}

@@ -43,7 +43,7 @@ spec:
           args: [run, --config, /etc/phalanx/phalanx.toml, --config-map, phalanx]
           {{- if .Values.podMonitor.enabled }}
           ports:
-            - {name: admin, containerPort: {{ include "phalanx.adminPort" . }}}
+            - {name: metrics, containerPort: {{ include "phalanx.metricsPort" . }}}
           {{- end }}
           env:
             - name: NODE_NAME

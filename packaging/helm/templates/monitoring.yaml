@@ -12,7 +12,7 @@ spec:
       app.kubernetes.io/name: phalanx
   jobLabel: app.kubernetes.io/name
   podMetricsEndpoints:
-    - port: admin
+    - port: metrics
       interval: {{ .Values.podMonitor.interval }}
       relabelings:
         - {action: replace, sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: instance}

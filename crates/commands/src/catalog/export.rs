@@ -5,11 +5,11 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use hyper::header;
-use phalanx_config::{printable, printable_toml};
+use phalanx_config::{NOT_SHOWN, printable, printable_toml};
 
 use crate::Daemon;
 use crate::client::Request;
-use crate::output::{print, print_json};
+use crate::output::{print, print_error, print_json};
 
 /// The arguments of `phalanx export`.
 #[derive(Debug, clap::Args)]
@@ -42,9 +42,19 @@ pub(crate) async fn export(Export { source, site, etag_file, daemon }: &Export) 
         std::fs::write(file, format!("{}\n", tag.to_str()?.trim_matches('"')))
             .with_context(|| format!("cannot write {}", printable(&file.to_string_lossy())))?;
     }
-    if daemon.json {
-        print_json(&client.parse::<serde_json::Value>(&response)?)
+    let text = str::from_utf8(response.body()).context("the response is not UTF-8")?;
+    let status = if daemon.json {
+        print_json(&client.parse::<serde_json::Value>(&response)?)?
     } else {
-        Ok(print(&printable_toml(str::from_utf8(response.body()).context("the response is not UTF-8")?)))
+        print(&printable_toml(text))
+    };
+    // A backup must not lack anything unnoticed.
+    if text.contains(&format!("\"{NOT_SHOWN}\"")) {
+        print_error(&format!(
+            "phalanx: the output has \"{NOT_SHOWN}\" for the requests of some checks, so it cannot be applied; run this \
+             command as root on a member, or with a read-write token"
+        ));
+        return Ok(ExitCode::FAILURE);
     }
+    Ok(status)
 }

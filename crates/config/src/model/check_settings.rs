@@ -65,8 +65,8 @@ settings! {
         ///
         /// Value: up to 1,024 pairs of hexadecimal digits, such as `"00 01 ff"`. Default: none.
         pub send_hex: Option<String>,
-        /// TCP and UDP only: a file of up to 1,024 bytes that is sent in place of `send`, for a request with a password. The
-        /// member reads it at each start and reload, and shows neither the request nor the reply. Only the configuration file
+        /// TCP and UDP only: a file of up to 1,024 bytes that is sent in place of `send`, so that the catalog holds no password.
+        /// The member reads it at each start and reload, and shows neither the request nor the reply. Only the configuration file
         /// may have this field; the API exports it, but refuses it.
         ///
         /// Value: a path. Default: none.

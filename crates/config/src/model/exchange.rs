@@ -4,6 +4,8 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
+use super::secrets::MIN_SECRET;
+
 /// A request and the conditions on its reply.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Exchange {
@@ -18,8 +20,13 @@ impl Exchange {
     pub const MAX_REQUEST: usize = 1024;
 
     /// Returns true if the request must not be shown. A reply may repeat it, so that must not be shown either.
-    pub const fn is_secret(&self) -> bool {
-        matches!(self.send, Some(Payload::File { .. }))
+    pub fn is_secret(&self) -> bool {
+        match &self.send {
+            None => false,
+            Some(Payload::Text(text)) => crate::may_be_secret(text),
+            Some(Payload::Binary(bytes)) => bytes.len() >= MIN_SECRET,
+            Some(Payload::File { .. }) => true,
+        }
     }
 
     /// Returns the bytes to send.

@@ -427,8 +427,9 @@ pub struct AdminConfig {
     ///
     /// Default: `false`.
     pub allow_remote: bool,
-    /// A further TCP listener for pollers such as a DNS server. It serves only `/healthz`, `/healthz/services/NAME` and
-    /// `/livez`, without TLS or tokens, so it may have any address.
+    /// A further TCP listener for Prometheus, and for pollers such as a DNS server. It serves only `/metrics`, `/healthz`,
+    /// `/healthz/services/NAME` and `/livez`, without TLS or tokens, and may have any address. The metrics name services,
+    /// backends and members, but no client.
     ///
     /// Value: `"ADDRESS:PORT"`. Default: none.
     #[serde(skip_serializing_if = "Option::is_none")]

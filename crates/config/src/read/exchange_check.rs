@@ -60,18 +60,6 @@ pub(crate) fn request_file(
     Some(Payload::File { path, content: SecretBytes(found.bytes) })
 }
 
-/// Returns a warning if a request has Redis's `AUTH` command, inline or as an array.
-pub(crate) fn exposed_password(request: &[u8]) -> Option<&'static str> {
-    let is_auth = |line: &[u8]| {
-        let first = line.trim_ascii_start().split(u8::is_ascii_whitespace).next();
-        first.is_some_and(|word| word.eq_ignore_ascii_case(b"AUTH"))
-    };
-    request.split(|byte| *byte == b'\n').any(is_auth).then_some(
-        "every local user can read this request's password from the admin API: put the request into a file, and name \
-         that with send_file in the members' configuration files",
-    )
-}
-
 /// Reads `health.expect_hex`.
 pub(crate) fn pattern(value: &DeValue<'_>) -> Read<BytePattern> {
     parse(values::string(value)?).ok_or_else(|| {

@@ -11,7 +11,9 @@ use crate::model::definition::CheckProtocol::{
 use crate::model::server_name::server_name;
 use crate::model::service_spec::defaults;
 use crate::read::service_fields::Parent;
-use crate::read::{database_check, dns_check, exchange_check, http_check, response_check, script_check};
+use crate::read::{
+    database_check, dns_check, exchange_check, http_check, request_fields, response_check, script_check,
+};
 use crate::syntax::keywords::keyword;
 use crate::syntax::toml_reader::{At, Section};
 use crate::syntax::values::{self, Read};
@@ -128,7 +130,7 @@ impl<'a, 'i> KindFields<'_, 'a, 'i> {
         kinds: &[CheckProtocol],
         read: impl FnOnce(&'a DeValue<'i>) -> Read<T>,
     ) -> Option<At<T>> {
-        let field = self.section.take(key, read)?;
+        let field = self.section.take(key, |value| request_fields::read(key, value, read))?;
         if self.kind.is_some() && self.line_if(kinds).is_none() {
             let names = KINDS.iter().filter(|(_, kind)| kinds.contains(kind));
             let names: Vec<String> = names.map(|(name, _)| format!("\"{name}\"")).collect();
@@ -191,17 +193,9 @@ impl<'a, 'i> KindFields<'_, 'a, 'i> {
                 if let Some(message) = exchange_check::literal_escape(&value) {
                     self.section.warn(line, "send", message);
                 }
-                if let Some(message) = exchange_check::exposed_password(value.as_bytes()) {
-                    self.section.warn(line, "send", message);
-                }
                 Some(Payload::Text(value))
             }
-            (None, Some(At { value, line })) => {
-                if let Some(message) = exchange_check::exposed_password(&value) {
-                    self.section.warn(line, "send_hex", message);
-                }
-                Some(Payload::Binary(value))
-            }
+            (None, Some(At { value, .. })) => Some(Payload::Binary(value)),
             (None, None) => {
                 file.and_then(|path| exchange_check::request_file(self.section, path, service, host))
             }
@@ -332,7 +326,9 @@ impl<'a, 'i> KindFields<'_, 'a, 'i> {
             self.section.fail(line, "kind", Kind::Conflict, message);
             return None;
         };
-        let command = self.section.require("command", "[\"/usr/local/bin/check\"]", script_check::command)?;
+        let command = self.section.require("command", "[\"/usr/local/bin/check\"]", |value| {
+            request_fields::read("command", value, script_check::command)
+        })?;
         if let Some(message) = script_check::warning(&command.value[0], host) {
             self.section.warn(command.line, "command", message);
         }

@@ -62,10 +62,10 @@ pub(crate) fn warn_of_request(
     status: Option<&At<Statuses>>,
 ) {
     if let Some(At { value: path, line }) = path
-        && let Some((before, _)) = path.split_once('#')
+        && path.contains('#')
     {
         // A request target has no fragment (RFC 9110 §7.1).
-        let message = format!("a fragment (#) is not part of an HTTP request: write \"{}\"", shown(before));
+        let message = "a fragment (#) is not part of an HTTP request: remove it, or write # as %23";
         section.warn(*line, "path", message);
     }
     if let Some(At { value: status, line }) = status

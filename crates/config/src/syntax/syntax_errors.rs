@@ -138,6 +138,11 @@ fn in_line(code: &str) -> Option<String> {
     if code.strip_prefix("password").is_some_and(|rest| !rest.starts_with('_')) {
         return Some("a password belongs in a file of its own: write password_file = \"PATH\"".to_owned());
     }
+    let has_field =
+        |key| code.split(|character: char| !character.is_ascii_alphabetic()).any(|word| word == key);
+    if has_field("send") || has_field("command") || has_field("path") && code.contains('?') {
+        return None;
+    }
     let Some((key, value)) = code.split_once('=') else {
         return without_equals_sign(code);
     };

@@ -90,6 +90,7 @@ port = 80
 method = "snat"
 source = "10.0.2.224/28"
 retries = 7
+mss = 1360
 [[service]]
 name = "members"
 address = "192.0.2.2"

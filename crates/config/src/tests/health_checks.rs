@@ -251,18 +251,21 @@ fn http_method_survives_an_export() {
 }
 
 #[test]
-fn request_with_auth_gets_a_warning() {
-    for (request, warns) in [
-        (r#"send = "AUTH hunter2\r\nPING\r\n""#, true),
-        (r#"send = "*2\r\n$4\r\nauth\r\n$7\r\nhunter2\r\n""#, true),
-        (r#"send_hex = "41 55 54 48 20 78""#, true),
-        (r#"send = "AUTHOR\r\n""#, false),
+fn error_about_a_request_does_not_quote_its_secret() {
+    let long = format!("kind = 'tcp'\nexpect = '+'\nsend = 'AUTH hunter2 {}'", "x".repeat(1024));
+    for (check, advice) in [
+        ("kind = 'http'\npath = 'up?key=hunter2'", "starts with '/'"),
+        ("kind = 'http'\npath = 'http://app:hunter2@db/up'", "starts with '/'"),
+        ("kind = 'http'\npath = /up?key=hunter2", ""),
+        ("kind = 'tcp'\nexpect = '+'\nsend = AUTH hunter2", ""),
+        ("kind = 'tcp'\nexpect = '+'\nsend_hex = 'hunter2'", "hexadecimal"),
+        (&long, "1024 bytes"),
+        ("kind = 'script'\ncommand = '/bin/check -a hunter2'", "a list"),
+        ("kind = 'tcp'\nexpect = '+'\nsend = '(not shown)'", "read-write token"),
+        ("kind = 'http'\npath = '(not shown)'", "read-write token"),
     ] {
-        let warnings =
-            warnings_for(BACKEND, &with_health(&format!("kind = \"tcp\"\n{request}\nexpect = \"+\"")));
-        let warnings = format!("{warnings:?}");
-        assert_eq!(warnings.contains("send_file"), warns, "{request}");
-        assert!(!warnings.contains("hunter2"), "{warnings}");
+        let message = single_error(BACKEND, &with_health(check));
+        assert!(message.contains(advice) && !message.contains("hunter2"), "{check}: {message}");
     }
 }
 

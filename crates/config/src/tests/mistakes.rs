@@ -58,7 +58,7 @@ fn check_that_cannot_pass_is_a_warning() {
         &health("http", "expect_status = 199"),
         "expect_status: 199 is an interim status",
     );
-    assert_warning(BACKEND, &health("http", "path = \"/up#top\""), "write \"/up\"");
+    assert_warning(BACKEND, &health("http", "path = \"/up#top\""), "remove it");
     assert_warning(BACKEND, &health("http", "port = 443"), "write \"https\"");
     assert_warning(BACKEND, &health("https", ""), "write \"http\"");
     for (kind, lines) in [("http", "expect_status = 200"), ("https", "port = 443"), ("tcp", "port = 443")] {

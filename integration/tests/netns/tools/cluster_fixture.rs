@@ -21,7 +21,9 @@ pub(super) fn start(admin_lines: impl Fn(&Site) -> String) -> (Site, Traffic) {
     for id in site.ids() {
         // Replace the loopback listener with one that is reachable from other hosts.
         let more = if id == COUNT { admin_lines(&site) } else { String::new() };
-        let reachable = format!("listen = \"0.0.0.0:7980\"\nallow_remote = true\n{more}");
+        let reachable = format!(
+            "listen = \"0.0.0.0:7980\"\nallow_remote = true\nhealth_listen = \"0.0.0.0:7981\"\n{more}"
+        );
         site.configure_with(id, &site.web(), |text| {
             text.replacen(&format!("listen = \"{ADMIN}\""), &reachable, 1)
         });

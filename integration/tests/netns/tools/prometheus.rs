@@ -22,14 +22,14 @@ fn start_prometheus(site: &Site) -> KillOnDrop {
     let directory = site.directory.path();
     let example = MANUAL.split_once("```yaml\n").and_then(|(_, rest)| rest.split_once("```"));
     let targets: Vec<String> =
-        site.world.members.iter().map(|host| format!("\"{}:7980\"", host.v4)).collect();
+        site.world.members.iter().map(|host| format!("\"{}:7981\"", host.v4)).collect();
     let alerts = directory.join("alerts.yml");
     let configuration = example
         .expect("an example")
         .0
         .replace("15s", "1s")
         .replace("/usr/share/phalanx/alerts.yml", &alerts.display().to_string())
-        .replace("\"10.0.1.11:7980\", \"10.0.1.12:7980\"", &targets.join(", "));
+        .replace("\"10.0.1.11:7981\", \"10.0.1.12:7981\"", &targets.join(", "));
     fs::write(directory.join("prometheus.yml"), configuration).expect("write");
     let rules = ALERTS.lines().map(|line| match line.split_once("for: ") {
         Some((indent, _)) => format!("{indent}for: 2s\n"),

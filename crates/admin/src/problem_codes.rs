@@ -171,6 +171,10 @@ codes! {
     VipOnInterface = "vip_on_interface" Warning
         "A VIP is configured on a member's interface, so that host answers ARP and NDP for it even if it cannot serve it"
         "Stop keepalived or whatever has added the address, and delete it from the interface";
+    /// See [a VIP that another program has](../operate/members.md#a-vip-that-another-program-has).
+    VipSuspended = "vip_suspended" Warning
+        "Another program had a VIP on the interface of a starting member, so the site puts no service of that VIP in force"
+        "To take the VIP, apply one of its services, or run `phalanx undrain --member` at that site";
     /// The problem is a warning if one has left the VIP to the other, and is then reported after 10 s.
     /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other). In JSON, `peer` is the other member.
     SplitBrain = "split_brain" Critical
@@ -239,6 +243,10 @@ codes! {
     MemberCannotJoin = "member_cannot_join" Critical raise_after 10
         "A member has not joined its cluster, and takes no traffic"
         "Remove what it waits for, such as a firewall or a wrong key";
+    /// See [retire the cluster](../operate/members.md#retire-the-cluster).
+    MemberRetired = "member_retired" Warning
+        "A member or its site has retired with `phalanx leave --reset`, so the member puts no service in force"
+        "Stop the member; or check the stored services, and run `phalanx apply` or `phalanx undrain --member` at its site";
     /// That is a pause of a second, or three of 0.15 s within a minute.
     /// See [members without CPU time](../on-call/limits.md#members-without-cpu-time).
     MemberPaused = "member_paused" Warning clear_after 60
@@ -330,6 +338,11 @@ codes! {
     PacketsLost = "packets_lost" Critical raise_after 2 clear_after 10
         "Packets arrive faster than a member, or the slow path of its tc or XDP forwarder, can handle them"
         "Add threads or members; with tc or XDP, remove what sends packets to the slow path, such as a small MTU";
+    /// They are the [drops](../on-call/drops.md) with the reason `fragmented_reply`.
+    /// See [a narrow path](../set-up/mtu.md#a-narrow-path-with-source-nat).
+    RepliesFragmented = "replies_fragmented" Critical raise_after 2 clear_after 30
+        "With source NAT, a router fragments a backend's replies, which members drop, so downloads hang"
+        "Set the service's `mss` to the smallest MTU on the path to its backends, minus 40, or minus 60 for IPv6";
     /// [Leave the backends unchanged](../operate/security.md#syn-floods) meanwhile.
     SynFlood = "syn_flood" Warning clear_after 5
         "SYNs arrive faster than `forwarder.syn_flood_rate`"

@@ -15,6 +15,7 @@ mod limit;
 mod names;
 mod replaced_weights;
 mod sites;
+mod suspensions;
 mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,9 +32,12 @@ pub use exchange::{OverrideEvent, OverrideExchange};
 pub use limit::MAX_RECORDS;
 use names::ServiceNames;
 pub use replaced_weights::ReplacedWeight;
+use suspensions::SuspensionRecord;
+pub use suspensions::{Suspended, Suspension};
 use wire::WireSubject;
 pub use wire::{
     WireBlock, WireIdentity, WireNatOverride, WireOverride, WireOverrides, WireReplacedWeight, WireSite,
+    WireSuspension, absent_as_empty,
 };
 
 /// The maximum length of a service's or author's name, in bytes.
@@ -156,6 +160,8 @@ pub struct OverrideRequest {
 #[derive(Clone, Debug, Default)]
 pub struct Overrides {
     records: BTreeMap<Subject, Override>,
+    /// The suspensions of each site. They travel and are stored with the overrides, but no operator sets one.
+    suspensions: BTreeMap<(String, Suspension), SuspensionRecord>,
     names: ServiceNames,
     /// The configured backends, once they are known.
     backends: Option<Arc<BTreeSet<(ServiceKey, BackendKey)>>>,
@@ -239,6 +245,7 @@ impl Overrides {
     pub fn merge(&mut self, now: Instant, mut received: WireOverrides) -> Vec<Subject> {
         let mut changed = self.merge_blocks(now, std::mem::take(&mut received.blocks));
         changed.extend(self.merge_sites(now, std::mem::take(&mut received.sites)));
+        self.merge_suspensions(std::mem::take(&mut received.suspensions));
         let replaced_weights = std::mem::take(&mut received.replaced_weights);
         for (record, identity, port) in received.into_entries() {
             let WireOverride { subject, version, word: value, author, ends_in_ms, resets_in_ms } = record;
@@ -279,8 +286,11 @@ impl Overrides {
     /// Returns all records in the form that members exchange.
     pub fn to_wire(&self, now: Instant) -> WireOverrides {
         let left = |at: Instant| at.saturating_duration_since(now).as_millis() as u64;
-        let mut wire =
-            WireOverrides { replaced_weights: self.replaced_weights_to_wire(now), ..Default::default() };
+        let mut wire = WireOverrides {
+            replaced_weights: self.replaced_weights_to_wire(now),
+            suspensions: self.suspensions_to_wire(),
+            ..Default::default()
+        };
         for (subject, record) in &self.records {
             let encode = |subject| WireOverride {
                 subject,
@@ -367,7 +377,7 @@ impl Overrides {
 
     /// Returns true if there are no records, active or not.
     pub fn is_empty(&self) -> bool {
-        self.records.is_empty()
+        self.records.is_empty() && self.suspensions.is_empty()
     }
 
     /// Returns a member's effective weight, given the weight in its file.

@@ -6,3 +6,4 @@ pub mod lost_members;
 pub mod membership_rounds;
 pub mod planned_withdrawal;
 pub mod superseded_views;
+pub mod suspension;

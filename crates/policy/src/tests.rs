@@ -145,7 +145,7 @@ impl Cluster {
     }
 }
 
-fn member((id, state): (u32, char)) -> MemberView {
+pub(crate) fn member((id, state): (u32, char)) -> MemberView {
     MemberView {
         is_lossy: false,
         id: MemberId(id),

@@ -1,13 +1,13 @@
 //! The union of the file's, the applied and the Kubernetes services, and the effect of overrides on it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use phalanx_admin::ServiceSource;
 use phalanx_config::{BackendSpec, Config, OwnerSite, ScoringKind, ServiceSpec, backends_digest};
-use phalanx_control::overrides::{OverrideValue, Overrides, Subject};
+use phalanx_control::overrides::{OverrideValue, Overrides, Subject, Suspended};
 use phalanx_forwarder::ServiceKey;
 
 use crate::applied::make_names_unique;
@@ -40,6 +40,10 @@ pub struct Configured {
     /// The digest of `services`, which the member gossips. It ignores overrides, so that members with equal services
     /// report no mismatch while one spreads.
     pub backends_digest: u64,
+    /// The digest that `services` would have without a suspension.
+    pub unsuspended_digest: u64,
+    /// The VIPs of the services that a suspension has left out.
+    pub suspended_vips: BTreeSet<IpAddr>,
     pub(crate) left_out: LeftOut,
     /// The number of services that are from the file.
     from_file: usize,
@@ -54,6 +58,16 @@ impl Configured {
     /// service can move to the catalog without an outage: it is applied first, and then deleted from the files.
     /// Kubernetes comes last.
     pub fn new(file: &Config, applied: Arc<Vec<ServiceSpec>>, kubernetes: Arc<KubernetesServices>) -> Self {
+        Self::except(file, applied, kubernetes, &Suspended::default())
+    }
+
+    /// Like [`Self::new`], but without the `suspended` services.
+    pub fn except(
+        file: &Config,
+        applied: Arc<Vec<ServiceSpec>>,
+        kubernetes: Arc<KubernetesServices>,
+        suspended: &Suspended,
+    ) -> Self {
         let (mut services, mut conflicts, left_out) = resolve(file, &applied);
         let first_of_kubernetes = services.len();
         conflicts.extend(resolve_kubernetes(file, &mut services, &kubernetes.services));
@@ -64,6 +78,8 @@ impl Configured {
         conflicts.extend(file.shared_hosts().conflict(&services).map(|(_, why)| why));
         Self {
             backends_digest: backends_digest(&services),
+            unsuspended_digest: 0,
+            suspended_vips: BTreeSet::new(),
             services: Arc::new(services),
             weight: file.member.weight,
             site: file.member.site.clone(),
@@ -78,7 +94,39 @@ impl Configured {
             all_sites: None,
         }
         .into_share_of_site()
+        .without(suspended, &|_| true)
         .with_peer_servers(file, Arc::default())
+    }
+
+    /// Leaves out the `suspended` services among those that `may_go`.
+    fn without(mut self, suspended: &Suspended, may_go: &dyn Fn(&ServiceSpec) -> bool) -> Self {
+        self.unsuspended_digest = self.backends_digest;
+        if *suspended == Suspended::default() {
+            return self;
+        }
+        let stays = |index: usize| {
+            let service = &self.services[index];
+            // Kubernetes has no `apply` that would end the suspension of a VIP.
+            let is_on_vip = index < self.first_of_kubernetes && suspended.vips.contains(&service.address);
+            let is_suspended = suspended.is_retired || is_on_vip;
+            !is_suspended || !may_go(service)
+        };
+        let (kept, gone): (Vec<usize>, Vec<usize>) =
+            (0..self.services.len()).partition(|index| stays(*index));
+        let services: Vec<ServiceSpec> = kept.iter().map(|index| self.services[*index].clone()).collect();
+        // Operators still see the other sites' services.
+        let is_here = |service: &ServiceSpec| service.is_at(&self.site);
+        let all_sites =
+            self.all_sites.take().map(|all| Arc::unwrap_or_clone(all).without(suspended, &is_here));
+        Self {
+            backends_digest: backends_digest(&services),
+            suspended_vips: gone.iter().map(|index| self.services[*index].address).collect(),
+            from_file: kept.partition_point(|index| *index < self.from_file),
+            first_of_kubernetes: kept.partition_point(|index| *index < self.first_of_kubernetes),
+            services: Arc::new(services),
+            all_sites: all_sites.map(Arc::new),
+            ..self
+        }
     }
 
     /// Leaves out what only other sites forward, so that no driver intercepts, checks or advertises it.

@@ -55,6 +55,8 @@ pub trait Daemon: Send + Sync + 'static {
     ) -> impl Future<Output = Replies<Vec<u8>>> + Send;
     /// Puts these applied services in force. After an error nothing has changed.
     fn install(&self, applied: Arc<Vec<ServiceSpec>>) -> impl Future<Output = Result<(), String>> + Send;
+    /// Ends the retirements at this member's site, and the suspension of `vips`. Returns a note if there was any.
+    fn resume(self: Arc<Self>, vips: BTreeSet<IpAddr>) -> impl Future<Output = Option<String>> + Send;
     /// Counts the cluster's connections and handshakes of each service. Returns `None` if some may be uncounted.
     fn usage(
         self: Arc<Self>,

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::{BackendKey, ServiceKey};
 
-use super::{Due, OverrideRequest, Overrides, Subject, WireOverrides};
+use super::{Due, OverrideRequest, Overrides, Subject, Suspension, WireOverrides};
 use crate::peer_replies::NoReply;
 
 /// The interval of the periodic exchange, which goes to one peer at a time.
@@ -73,8 +73,11 @@ impl OverrideExchange {
         }
         let overrides = Arc::make_mut(&mut self.overrides);
         let before: BTreeSet<Subject> = overrides.active(now).map(|(subject, _)| subject.clone()).collect();
+        let suspensions = overrides.suspensions.clone();
         let changed = overrides.merge(now, received);
-        self.events.extend((!changed.is_empty()).then_some(OverrideEvent::Changed));
+        if !changed.is_empty() || suspensions != overrides.suspensions {
+            self.events.push_back(OverrideEvent::Changed);
+        }
         // A starting member also receives expired and cleared overrides, which replace nothing.
         let replaced =
             changed.into_iter().filter(|one| before.contains(one) || overrides.get(now, one).is_some());
@@ -151,6 +154,35 @@ impl OverrideExchange {
             }
             Arc::make_mut(&mut self.overrides).set_yielding(now, local, request);
         }
+    }
+
+    /// Sets and shares suspensions of `site` on member `local`.
+    pub fn suspend(&mut self, wall_ms: u64, local: MemberId, site: &str, suspensions: &[Suspension]) {
+        self.set_suspensions(wall_ms, local, site, suspensions, true);
+    }
+
+    /// Lifts suspensions of `site` on member `local`, and shares that.
+    pub fn lift(&mut self, wall_ms: u64, local: MemberId, site: &str, suspensions: &[Suspension]) {
+        self.set_suspensions(wall_ms, local, site, suspensions, false);
+    }
+
+    fn set_suspensions(
+        &mut self,
+        wall_ms: u64,
+        local: MemberId,
+        site: &str,
+        all: &[Suspension],
+        is_set: bool,
+    ) {
+        if all.is_empty() {
+            return;
+        }
+        let overrides = Arc::make_mut(&mut self.overrides);
+        for suspension in all {
+            overrides.set_suspension(wall_ms, local, (site.to_owned(), *suspension), is_set);
+        }
+        self.events.push_back(OverrideEvent::Changed);
+        self.share();
     }
 
     /// The next event for the driver.

@@ -6,9 +6,9 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use phalanx_forwarder::ServiceKey;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{OverrideValue, Version};
+use super::{OverrideValue, Suspension, Version};
 
 /// All overrides of a member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,12 +29,24 @@ pub struct WireOverrides {
     /// The weights that drains have replaced.
     #[serde(default)]
     pub replaced_weights: Vec<WireReplacedWeight>,
+    /// The suspensions, which version 0.9 neither sends nor reads.
+    #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "absent_as_empty")]
+    pub suspensions: Vec<WireSuspension>,
+}
+
+/// Reads the last field of a message, before which the message may end.
+pub fn absent_as_empty<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<WireSuspension>, D::Error> {
+    Ok(Vec::deserialize(input).unwrap_or_default())
 }
 
 impl WireOverrides {
     /// Returns true if there are no records.
     pub const fn is_empty(&self) -> bool {
-        self.records.is_empty() && self.nat.is_empty() && self.blocks.is_empty() && self.sites.is_empty()
+        self.records.is_empty()
+            && self.nat.is_empty()
+            && self.blocks.is_empty()
+            && self.sites.is_empty()
+            && self.suspensions.is_empty()
     }
 
     /// Returns the service's name and the address of the first backend whose record lacks an identity, and is thus ignored.
@@ -127,6 +139,15 @@ pub struct WireSite {
     pub(super) author: String,
     /// The time left until the drain expires.
     pub(super) ends_in_ms: Option<u64>,
+}
+
+/// A suspension that is set or lifted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WireSuspension {
+    pub(super) site: String,
+    pub(super) suspension: Suspension,
+    pub(super) version: Version,
+    pub(super) is_set: bool,
 }
 
 /// The override of a NAT backend.

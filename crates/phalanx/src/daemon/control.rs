@@ -71,6 +71,7 @@ pub(super) mod withdrawal;
 use advertising::Advertising;
 use backends::Backends;
 use driver::apply::Prepared;
+pub(super) use driver::suspensions::Suspensions;
 use events::EventLog;
 use inboxes::{Finished, Inboxes, with_waiting};
 use known_members::KnownMembers;
@@ -133,6 +134,7 @@ pub(super) struct ControlDriver {
     /// Answers the requests of other sites.
     pub(super) source: Arc<Source>,
     pub(super) overrides: OverrideDriver,
+    pub(super) suspensions: Suspensions,
     pub(super) backends: Backends,
     pub(super) servers: MemberServers,
     pub(super) reachability: Reachability,
@@ -272,6 +274,7 @@ impl ControlDriver {
             leave::log_stop(broken, *keeps_maps);
         }
         self.advertising.bgp.shut_down().await;
+        self.leave.finish_retirement().await;
         self.links.peers().shutdown().await;
         self.forwarder.renew_lease(Duration::ZERO);
         self.forwarder.set_lease_grace(Duration::ZERO);
@@ -403,6 +406,7 @@ impl ControlDriver {
             self.handle_forgotten(id, Some(reason));
         }
         self.store_checkpoint();
+        self.report_suspensions(now);
         // A member takes a new address only at its start, so it leaves in order to be restarted.
         if !self.leave.sequence.is_requested()
             && let Some(address) = self.state.file().member.better_address(&System::default())

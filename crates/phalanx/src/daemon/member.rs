@@ -70,6 +70,7 @@ pub(super) struct Member {
     /// The forwarder's tables outlive the process.
     pub(super) is_pinned: bool,
     pub(super) resumed: Option<Resumed>,
+    pub(super) suspensions: super::control::Suspensions,
 }
 
 impl Member {
@@ -246,6 +247,7 @@ impl Member {
                 history: problems.history().clone(),
                 started_ms: wall_ms(),
             },
+            suspensions: self.suspensions,
             servers,
             reachability,
             advertising,

@@ -120,9 +120,11 @@ async fn run_forwarder(
     alarm: &Alarm,
 ) -> anyhow::Result<Ended> {
     let identity = Identity::generate()?;
+    let suspensions = control::Suspensions::at_start(&file, &stored.overrides, &stored.problems);
     let start = |applied, kubernetes| {
         let derive = |file: &Arc<Config>| {
-            let sources = Sources::new(Arc::clone(file), Arc::clone(&applied), Arc::clone(&kubernetes))?;
+            let mut sources = Sources::new(Arc::clone(file), Arc::clone(&applied), Arc::clone(&kubernetes))?;
+            sources.suspended = suspensions.suspended.clone();
             let own = OwnState::new(identity.fingerprint(), stored.catalog.summary());
             let inputs = Inputs::new(sources, Arc::new(stored.overrides.clone()), own);
             anyhow::Ok(Reconciler::new(Instant::now(), inputs))
@@ -171,6 +173,7 @@ async fn run_forwarder(
         choice,
         is_pinned: started.is_pinned,
         resumed,
+        suspensions,
     };
     let ended = member.run(planner, stored, requesters, alarm).await;
     (started.end)(match ended {

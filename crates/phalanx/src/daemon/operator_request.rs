@@ -1,6 +1,7 @@
 //! The requests that signals, the admin API and the catalog send to the control task.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use phalanx_admin::{Action, Done, Ranked, Refusal};
@@ -30,6 +31,8 @@ pub(crate) enum Request {
     Leave,
     /// Perform an admin action and reply with its result.
     Act(Action, Reply),
+    /// An operator has applied services on these VIPs, which ends suspensions. There is no reply if it ends none.
+    Resume(BTreeSet<IpAddr>, Reply),
     /// Eject these backends of a service, whose handshakes fail.
     Eject(ServiceKey, BTreeSet<BackendKey>),
     /// Evict flows of a service: see [`phalanx_control::Control::evict`].

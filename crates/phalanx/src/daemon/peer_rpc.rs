@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use phalanx_control::overrides::{
     WireBlock, WireIdentity, WireNatOverride, WireOverride, WireOverrides, WireReplacedWeight, WireSite,
+    WireSuspension, absent_as_empty,
 };
 use phalanx_control::peer_replies::{NoReply, Replies};
 use phalanx_flow::{MemberId, Record};
@@ -298,12 +299,14 @@ pub(super) struct OverridesReply {
     blocks: Vec<WireBlock>,
     sites: Vec<WireSite>,
     replaced_weights: Vec<WireReplacedWeight>,
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "absent_as_empty")]
+    suspensions: Vec<WireSuspension>,
 }
 
 impl OverridesReply {
     pub(super) fn new(own: WireOverrides, not_stored: Option<String>) -> Self {
-        let WireOverrides { records, identities, nat, blocks, sites, replaced_weights } = own;
-        Self { records, identities, not_stored, nat, blocks, sites, replaced_weights }
+        let WireOverrides { records, identities, nat, blocks, sites, replaced_weights, suspensions } = own;
+        Self { records, identities, not_stored, nat, blocks, sites, replaced_weights, suspensions }
     }
 
     /// The reason why the receiver could not store the overrides.
@@ -313,8 +316,9 @@ impl OverridesReply {
 
     /// The receiver's overrides.
     pub(super) fn into_overrides(self) -> WireOverrides {
-        let Self { records, identities, not_stored: _, nat, blocks, sites, replaced_weights } = self;
-        WireOverrides { records, identities, nat, blocks, sites, replaced_weights }
+        let Self { records, identities, not_stored: _, nat, blocks, sites, replaced_weights, suspensions } =
+            self;
+        WireOverrides { records, identities, nat, blocks, sites, replaced_weights, suspensions }
     }
 }
 

@@ -11,7 +11,7 @@ pub struct WeightInputs {
     pub is_withdrawing: bool,
     /// A peer reaches backends that this member does not.
     pub is_demoted: bool,
-    /// A peer has the better view of Kubernetes.
+    /// A peer has the better view of Kubernetes, or serves while this member is retired.
     pub defers: bool,
 }
 

@@ -18,6 +18,7 @@ use tokio::task::block_in_place;
 
 use super::replica::{Change, Replica};
 use super::{AddressFindings, Daemon};
+use crate::applied::identity;
 use crate::configured::Configured;
 use crate::edit::{Edited, Editor, Risk};
 use crate::handle::EditReply;
@@ -62,11 +63,20 @@ impl<D: Daemon> Replica<D> {
                     affected_sites.as_ref().is_some_and(|sites| !sites.contains(&member.metadata.site))
                 });
                 let unaffected = unaffected.map(|member| (member.id, member.metadata.site.clone())).collect();
+                let is_apply = matches!(request.edit, Edit::Apply { .. } | Edit::PutService { .. });
+                let services = self.state.applied.services.iter();
+                let stated_services = services.filter(|service| stated.contains(&identity(service)));
+                let vips = stated_services.map(|service| service.address).collect();
+                let daemon = Arc::clone(&self.daemon);
                 let expected = Expected { stated, unaffected };
                 // The driver goes on meanwhile, because a peer may be waiting for it in the same way.
                 let confirmations = self.confirmations();
                 tokio::spawn(async move {
                     lag::report(&mut result.value, &expected, &turn.silent, confirmations.await);
+                    // The peers have the change now, so none resumes a service as it was before.
+                    if is_apply {
+                        result.value.notes.extend(daemon.resume(vips).await);
+                    }
                     let _ = reply.send(Ok(result));
                 });
             }
@@ -169,7 +179,7 @@ impl<D: Daemon> Replica<D> {
         }
 
         let current = &self.state.applied;
-        let etag = target.map_or_else(|| Some(current.etag()), |identity| current.etag_of(&identity));
+        let etag = target.map_or_else(|| Some(current.etag()), |target| current.etag_of(&target));
         let changed = !changes.is_empty();
         let mut value = EditResult {
             dry_run: request.dry_run,

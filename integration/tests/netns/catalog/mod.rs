@@ -3,6 +3,8 @@
 mod automation;
 mod changes;
 mod replication;
+mod retirement;
+mod secrets;
 mod storage;
 
 use std::process::Output;

@@ -1,6 +1,6 @@
 //! How method `snat` follows its servers: probes, refusals, the MSS, and the sources that a missing member knows.
 
-use std::io::{ErrorKind, Read as _};
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -216,4 +216,35 @@ fn sources_that_a_missing_member_knows_are_held_until_it_returns() {
     }
     site.spawn(2);
     until("the held sources are free", || !known.iter().any(|source| is_listed(&site, source)));
+}
+
+#[test]
+fn mss_bounds_both_directions_and_spares_a_narrow_path_its_fragments() {
+    const MSS: u32 = 1200;
+    let mut site = NatSite::new();
+    let far = |family: Family| vec![(family.far(), PORT).into()];
+    site.start(ANSWER_ARP, &(services(80, &format!("mss = {MSS}"), far) + &services(81, "", far)));
+    // The server does not forbid fragmentation, and the router's path to the source prefix is narrow.
+    let network = &site.network;
+    network.far.sysctl(&[("net/ipv4/ip_no_pmtu_disc", "1")]).unwrap();
+    ip(&network.inner_router, &format!("route add {} dev eth0 mtu 1300", prefix(Family::V4)));
+
+    for family in FAMILIES {
+        let listener = network.far.listen((family.far(), PORT).into(), 128).unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let sizes = |ends: &[TcpStream; 2]| ends.each_ref().map(|end| SockRef::from(end).tcp_mss().unwrap());
+        let bounded = open(&site, (family.vip(), 80).into(), &listener);
+        let unbounded = open(&site, (family.vip(), 81).into(), &listener);
+        assert!(sizes(&bounded).iter().all(|size| *size <= MSS), "{family:?}: {:?}", sizes(&bounded));
+        assert!(sizes(&unbounded).iter().all(|size| *size > MSS), "{family:?}: {:?}", sizes(&unbounded));
+
+        let mut download = [0; 10_000];
+        (&bounded[1]).write_all(&download).unwrap();
+        (&bounded[0]).read_exact(&mut download).unwrap();
+        if family == Family::V4 {
+            assert_eq!(site.problem_codes(), [].into());
+            (&unbounded[1]).write_all(&download).unwrap();
+            until("a problem advises mss", || site.problem_codes().contains("replies_fragmented"));
+        }
+    }
 }

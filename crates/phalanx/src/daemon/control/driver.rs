@@ -5,4 +5,5 @@ mod fitness;
 mod operator_requests;
 mod other_sites;
 mod peer_requests;
+pub(in crate::daemon) mod suspensions;
 mod verdicts;

@@ -22,6 +22,9 @@ use crate::daemon::restart_checkpoint::KEPT_FOR;
 /// A healthy disk stores a small file within this time.
 const STORED_WITHIN: Duration = Duration::from_secs(1);
 
+/// The longest that an exit waits for the disk and the other sites to take a retirement.
+const RETIRED_WITHIN: Duration = Duration::from_secs(3);
+
 /// This member's leave.
 #[derive(Default)]
 pub(crate) struct Leave {
@@ -33,6 +36,8 @@ pub(crate) struct Leave {
     pub(super) moves_to: Option<IpAddr>,
     /// The operator retires the whole cluster, so the host must receive the VIPs' packets as soon as the member exits.
     pub(super) retires_cluster: bool,
+    /// The task that stores the retirement, and sends it to the other members.
+    pub(super) retirement: Option<tokio::task::JoinHandle<()>>,
     /// The number of connections that were open when the member began to reset them.
     reset: Option<u64>,
     /// The VIPs that no other member could advertise when this one withdrew them.
@@ -56,6 +61,13 @@ impl Leave {
         let _ = std::thread::Builder::new()
             .spawn(move || stored.send(directory.store_successors(&successors, wall_ms())));
         let _ = tokio::time::timeout(STORED_WITHIN, done).await;
+    }
+
+    /// Waits until a retirement is stored, here and on the other members.
+    pub(super) async fn finish_retirement(&mut self) {
+        if let Some(retirement) = self.retirement.take() {
+            let _ = tokio::time::timeout(RETIRED_WITHIN, retirement).await;
+        }
     }
 
     pub(super) fn add_waiter(&mut self, reply: Reply) {

@@ -8,7 +8,7 @@ use phalanx_control::Control;
 use phalanx_doctor::CLIENT_MTU;
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
-use phalanx_forwarder::{Counters, Drop, ForwarderKind, ServiceKey};
+use phalanx_forwarder::{Counters, ForwarderKind, ServiceKey};
 use phalanx_membership::{Metadata, View, Warning};
 use phalanx_status::{
     Code, Condition, HalfOpenMonitor, HalfOpenNeed, OverloadMonitor, PacketLossMonitor, Problems, Reporter,
@@ -56,7 +56,7 @@ impl Monitors {
 
     /// Reports lost packets and SYN floods.
     pub(super) fn check_counters(&mut self, now: Instant, counters: &Counters, kind: ForwarderKind) {
-        self.packet_loss.update(now, counters.drops[Drop::RingFull as usize], kind);
+        self.packet_loss.update(now, counters, kind);
         self.syn_flood.update(now, counters.syns_unrecorded);
     }
 

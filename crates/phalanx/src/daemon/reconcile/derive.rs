@@ -17,6 +17,7 @@ use phalanx_verdicts::{Services, Verdicts};
 use super::{Inputs, Selection, Sources};
 use crate::daemon::policy::backends::server_roles::Roles;
 use crate::daemon::policy::members::gossiped_weight::{WeightInputs, gossiped_weight};
+use crate::daemon::policy::members::suspension;
 
 /// What should be in force.
 pub(in crate::daemon) struct Desired {
@@ -109,8 +110,13 @@ impl Desired {
 impl Configuration {
     fn new(sources: &Arc<Sources>) -> Self {
         let file = &sources.file;
-        let configured = Configured::new(file, Arc::clone(&sources.applied), Arc::clone(&sources.kubernetes))
-            .with_peer_servers(file, Arc::clone(&sources.peer_servers));
+        let configured = Configured::except(
+            file,
+            Arc::clone(&sources.applied),
+            Arc::clone(&sources.kubernetes),
+            &sources.suspended,
+        )
+        .with_peer_servers(file, Arc::clone(&sources.peer_servers));
         Self {
             sources: Arc::clone(sources),
             shared_settings: file.shared_settings(),
@@ -170,7 +176,11 @@ fn metadata(overlay: &Overlay, inputs: &Inputs) -> Metadata {
     let file = overlay.configuration.file();
     let configured = &overlay.effective.configured;
     let own = &inputs.own;
-    let deferred_to = own.defers_to.and_then(|peer| inputs.view.get(peer));
+    let deferred_to = if overlay.configuration.sources.suspended.is_retired {
+        suspension::serving_peer(&inputs.view, file.member.id, configured.backends_digest)
+    } else {
+        own.defers_to.and_then(|peer| inputs.view.get(peer))
+    };
     Metadata {
         weight: gossiped_weight(WeightInputs {
             wanted: overlay.effective.weight,

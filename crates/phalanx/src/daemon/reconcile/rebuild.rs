@@ -55,7 +55,7 @@ struct Rebuild {
 enum Cause {
     Backends,
     PeerServers,
-    /// The catalog or Kubernetes.
+    /// The catalog, Kubernetes or a suspension.
     Services(Reply),
     File {
         reply: Reply,
@@ -131,7 +131,9 @@ impl Reconciler {
         let (cause, sources) = if let Some((new, reply)) = self.rebuilds.reloads.pop_front() {
             let cause = match &new {
                 NewSource::File(new) => Cause::File { reply, needs_restart: self.file().needs_restart(new) },
-                NewSource::Applied(_) | NewSource::Kubernetes(_) => Cause::Services(reply),
+                NewSource::Applied(_) | NewSource::Kubernetes(_) | NewSource::Suspended(_) => {
+                    Cause::Services(reply)
+                }
             };
             match self.inputs.sources.with(new, &self.inputs.view) {
                 Ok(sources) => (cause, self.with_latest_servers(sources)),

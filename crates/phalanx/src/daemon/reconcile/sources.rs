@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use phalanx_config::{Config, ServiceSpec, unsupported_setting};
+use phalanx_control::overrides::Suspended;
 use phalanx_membership::{KeyRing, View};
 use phalanx_services::{KubernetesServices, PeerServers};
 use phalanx_status::named;
@@ -22,6 +23,8 @@ pub(in crate::daemon) struct Sources {
     pub(super) applied: Arc<Vec<ServiceSpec>>,
     pub(super) kubernetes: Arc<KubernetesServices>,
     pub(super) peer_servers: Arc<PeerServers>,
+    /// The services of the other sources that the member leaves out.
+    pub(in crate::daemon) suspended: Suspended,
 }
 
 /// The new contents of one source.
@@ -29,6 +32,7 @@ pub(in crate::daemon) enum NewSource {
     File(Box<Config>),
     Applied(Arc<Vec<ServiceSpec>>),
     Kubernetes(Arc<KubernetesServices>),
+    Suspended(Suspended),
 }
 
 impl Sources {
@@ -40,7 +44,14 @@ impl Sources {
     ) -> anyhow::Result<Self> {
         let keys = key_ring(&file)
             .with_context(|| format!("cluster.key_file {}", file.cluster.key_file.display()))?;
-        Ok(Self { file, keys, applied, kubernetes, peer_servers: Arc::default() })
+        Ok(Self {
+            file,
+            keys,
+            applied,
+            kubernetes,
+            peer_servers: Arc::default(),
+            suspended: Suspended::default(),
+        })
     }
 
     /// Returns these sources with one of them replaced by `new`. Fails if `new` is invalid, or if a member of `view`
@@ -75,6 +86,7 @@ impl Sources {
             }
             NewSource::Applied(new) => sources.applied = new,
             NewSource::Kubernetes(new) => sources.kubernetes = new,
+            NewSource::Suspended(new) => sources.suspended = new,
         }
         Ok(sources)
     }

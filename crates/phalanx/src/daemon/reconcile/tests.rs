@@ -290,6 +290,21 @@ fn refused_servers_are_not_retried_and_keep_a_joining_member_waiting() {
 }
 
 #[test]
+fn file_with_a_setting_that_a_peer_lacks_is_refused() {
+    for (version, is_refused) in [("0.9.0", true), ("0.10.0", false)] {
+        let now = Instant::now();
+        let mut member = settled(now, checked());
+        member.state.inputs.view = view(MemberState::Active, version);
+        let mut file = checked();
+        file.services[0].mss = Some(1360);
+        let mut reply = reload_file(&mut member, file);
+        member.settle(now, NONE_FAILING);
+        let result = reply.try_recv().expect("a reply");
+        assert_eq!(result.is_err_and(|error| error.contains("uses mss")), is_refused, "{version}");
+    }
+}
+
+#[test]
 fn views_ticks_and_lost_members_derive_no_services() {
     let now = Instant::now();
     let mut member = settled(now, checked());

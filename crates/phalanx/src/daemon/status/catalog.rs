@@ -1,11 +1,12 @@
 //! Connects the service catalog to the admin API, the control task and the peers.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_admin::{
-    CatalogSource, ClusterProblems, EditRefusal, EditRequest, EditResult, Freshness, History,
+    CatalogSource, ClusterProblems, Done, EditRefusal, EditRequest, EditResult, Freshness, History,
     ProblemSeverity, Refusal, ServiceSource, Tagged, Usage,
 };
 use phalanx_advertise::AddressReport;
@@ -85,7 +86,7 @@ fn absence_warnings(lost: impl Iterator<Item = (MemberId, String)>, unreachable:
             format!("member {id} is down, and gets the change when it returns", id = named(id))
         }
     });
-    phalanx_config::first(warnings.collect::<std::collections::BTreeSet<_>>().into_iter())
+    phalanx_config::first(warnings.collect::<BTreeSet<_>>().into_iter())
 }
 
 /// The rest of the daemon, as the catalog's driver sees it.
@@ -107,6 +108,13 @@ impl Daemon for CatalogDaemon {
         // If the control task has ended, `reply` is dropped and the next line reports that.
         let _ = self.counter.member.requests.send(Request::Install(applied, reply)).await;
         result.await.unwrap_or_else(|_| Err("it is shutting down".to_owned()))
+    }
+
+    async fn resume(self: Arc<Self>, vips: BTreeSet<IpAddr>) -> Option<String> {
+        let (reply, result) = oneshot::channel();
+        self.counter.member.requests.send(Request::Resume(vips, reply)).await.ok()?;
+        let Done { done, warnings, .. } = result.await.ok()?.ok()?;
+        Some([vec![done], warnings].concat().join("; "))
     }
 
     async fn usage(self: Arc<Self>, services: Vec<ServiceKey>) -> Option<Vec<Usage>> {

@@ -28,6 +28,7 @@ pub(in crate::daemon) struct Prepared {
 impl ControlDriver {
     /// Puts in force what follows from the inputs, and passes on what the core then has to send.
     pub(in crate::daemon::control) fn reconcile(&mut self) {
+        self.review_suspensions();
         self.read_overrides(Instant::now());
         while let Some(change) = self.state.poll_change(Instant::now(), &self.backends.verdicts) {
             self.apply(Instant::now(), change);

@@ -36,6 +36,7 @@ impl ControlDriver {
             // The client has given up and assumes that the action has failed, so it must not take effect.
             Request::Act(_, reply) if reply.is_closed() => {}
             Request::Act(action, reply) => self.act(action, reply),
+            Request::Resume(vips, reply) => self.resume_after_apply(&vips, reply),
             Request::Eject(key, failing) => {
                 if let Some(service) =
                     self.state.effective().services.iter().find(|service| service.key() == key)
@@ -108,7 +109,10 @@ impl ControlDriver {
                 };
                 return rebalance.begin(order, reply);
             }
-            Action::Undrain(order) => actions.prepare_undrain(&order),
+            Action::Undrain(order) => actions.prepare_undrain(&order).map(|(requests, mut done)| {
+                self.resume_after_undrain(&order, &mut done);
+                (requests, done)
+            }),
             Action::Weight(order) => actions.prepare_weight(&order),
             Action::Block(order) => actions.prepare_block(&order),
             Action::Unblock(order) => actions.prepare_unblock(&order),
@@ -140,7 +144,7 @@ impl ControlDriver {
 
     /// Sets overrides, sends them to all members, and replies when they are in force here and each has answered or
     /// timed out.
-    fn set_overrides(&mut self, requests: Vec<OverrideRequest>, mut done: Done, reply: Reply) {
+    pub(super) fn set_overrides(&mut self, requests: Vec<OverrideRequest>, mut done: Done, reply: Reply) {
         let now = Instant::now();
         let local = self.state.file().member.id;
         let overrides = self.overrides.current();
@@ -150,7 +154,8 @@ impl ControlDriver {
             );
             return drop(reply.send(Err(Refusal::Conflict(refusal))));
         }
-        done.changed = Some(requests.iter().any(|request| overrides.is_changed_by(now, request)));
+        let is_change = requests.iter().any(|request| overrides.is_changed_by(now, request));
+        done.changed = Some(is_change || done.changed == Some(true));
         done.warnings.extend(self.overrides.warn_of_shortened(now, &requests));
         self.overrides.exchange.set(now, wall_ms(), local, requests);
         let confirmation = Confirmation::new(&self.cluster, local, &self.known_members);
@@ -193,6 +198,9 @@ impl ControlDriver {
         let begins = !is_leaving && !order.dry_run;
         if begins {
             self.leave.retires_cluster = order.reset;
+            if order.reset {
+                self.retire();
+            }
             if resets_connections(order, self.core.view(), self.state.file().member.id) {
                 self.leave.begin_reset(self.state.file(), &mut self.core, &*self.forwarder);
             } else {

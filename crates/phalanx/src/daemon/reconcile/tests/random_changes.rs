@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use phalanx_config::AllDown;
+use phalanx_control::overrides::Suspended;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -25,6 +26,7 @@ struct World {
     file: Config,
     applied: Arc<Vec<ServiceSpec>>,
     kubernetes: Arc<KubernetesServices>,
+    suspended: Suspended,
     /// The sources that await their reply, the oldest first.
     unconfirmed: VecDeque<(NewSource, Reply)>,
     /// The clients that wait for an override.
@@ -80,6 +82,7 @@ impl World {
             file,
             applied: Arc::default(),
             kubernetes: Arc::default(),
+            suspended: Suspended::default(),
             unconfirmed: VecDeque::new(),
             overriders: Vec::new(),
             overrides: Overrides::default(),
@@ -90,7 +93,7 @@ impl World {
     fn change_an_input(&mut self) {
         let inputs = &mut self.member.state.inputs;
         let rng = &mut self.rng;
-        match rng.random_range(0..12) {
+        match rng.random_range(0..13) {
             0 | 1 => {
                 let mut file = Config { services: random_edit(rng, "file"), ..self.file.clone() };
                 file.member.weight = rng.random_range(0..3);
@@ -138,6 +141,11 @@ impl World {
                 inputs.own.defers_to = rng.random_bool(0.2).then_some(PEER);
                 inputs.own.catalog.digest += 1;
             }
+            11 => {
+                let vips = (0..rng.random_range(0..2)).map(|_| random_key(rng).address).collect();
+                let suspended = Suspended { is_retired: rng.random_bool(0.2), vips };
+                self.reload(|| NewSource::Suspended(suspended.clone()));
+            }
             _ => {
                 self.now += SLOW_START / 4;
                 inputs.ticks.advance();
@@ -164,6 +172,7 @@ impl World {
                 (NewSource::File(file), Ok(())) => self.file = *file,
                 (NewSource::Applied(applied), Ok(())) => self.applied = applied,
                 (NewSource::Kubernetes(kubernetes), Ok(())) => self.kubernetes = kubernetes,
+                (NewSource::Suspended(suspended), Ok(())) => self.suspended = suspended,
             }
         }
         refusals
@@ -174,6 +183,7 @@ impl World {
         let mut sources =
             Sources::new(file, Arc::clone(&self.applied), Arc::clone(&self.kubernetes)).unwrap();
         sources.peer_servers = Arc::clone(&self.member.offered_servers.servers);
+        sources.suspended = self.suspended.clone();
         let running = &self.member.state.inputs;
         let inputs = Inputs {
             lost: running.lost.clone(),

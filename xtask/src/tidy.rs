@@ -50,6 +50,8 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "phalanx-sim",
         &[
+            "phalanx-admin",
+            "phalanx-policy",
             "phalanx-config",
             "phalanx-services",
             "phalanx-verdicts",

@@ -58,6 +58,7 @@ impl BackendStatus {
             drain: true,
             removed: true,
             spare: false,
+            standby: false,
             health: BackendHealth::Unchecked,
             awaits_check: false,
             health_unknown: false,

@@ -105,13 +105,13 @@ codes! {
     FailoverDisputed = "failover_disputed" Critical
         "Some members have failed over from a backend that worked for others, as in a partition, so two servers may have taken writes"
         "Compare the servers' data; then run `phalanx drain` for the backend to confirm the failover, or `phalanx undrain` to return to it";
-    /// See [manual recovery](../reference/failed-backends.md#manual-recovery).
+    /// See [one writer](../reference/failed-backends.md#one-writer) and [manual recovery](../reference/failed-backends.md#manual-recovery).
     FailoverBlocked = "failover_blocked" Critical
-        "A backend with `on_recovery = \"manual\"` fails one member's checks but not another's, and that member cannot step aside, so it ignores new connections"
+        "A service's only writer, or a backend with `on_recovery`, fails one member's checks but not another's, and that member cannot step aside, so it ignores new connections"
         "Mend that member's path to the backend, or run `phalanx drain` for the backend to fail over";
     /// See [databases](../operate/failed-backends.md#databases).
     SeveralPrimaries = "several_primaries" Critical
-        "Several backends of a service with `primary_only` have been healthy for 5 s. All get connections. With `single_primary`, new connections wait instead, also for a former primary that hangs"
+        "Several backends of a service with `primary_only` have been healthy for 5 s. New connections wait, also for a former primary that hangs. Where `single_primary` does not apply, all get connections"
         "Stop, demote or drain the false primary";
     /// The problem is a warning for its first 8 s, in which a server may restart.
     /// See [failed backends](../operate/failed-backends.md).

@@ -376,6 +376,9 @@ pub struct BackendStatus {
     /// True if the backend gets new flows only while no regular backend is usable.
     #[serde(default)]
     pub spare: bool,
+    /// True if `on_recovery = "stay"` keeps the backend drained until no other is usable. Otherwise absent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub standby: bool,
     /// The result of this member's health checks.
     pub health: BackendHealth,
     /// True if the backend has a health check that has not decided yet. `health` is then `unchecked`.

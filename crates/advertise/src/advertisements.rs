@@ -69,6 +69,8 @@ pub(crate) struct Advertisement {
     pub(crate) is_by_hook: bool,
     /// This member has the VIP, as far as hooks are concerned.
     pub(crate) is_taken: bool,
+    /// The VIP has one active member, and this member's servers for it are drained.
+    pub(crate) serves_nobody: bool,
     /// This member knows enough to tell that it does not have the VIP.
     pub(crate) is_settled: bool,
     /// Whether this member can answer ARP or NDP for the VIP. `None` without `member.answer_arp`, except for a gateway.

@@ -406,8 +406,11 @@ impl Evaluator {
         let is_waiting = [&l2, &route, &bgp]
             .into_iter()
             .any(|verdict| matches!(verdict, Some(Err(Reason::NotReady | Reason::Delayed))));
+        let own_servers = || inputs.servers.iter().filter(|server| server.service.address == address);
         Advertisement {
-            is_floating: inputs.servers.iter().any(|server| server.service.address == address),
+            serves_nobody: own_servers().any(|server| server.is_exclusive)
+                && own_servers().all(|server| server.is_drained),
+            is_floating: own_servers().next().is_some(),
             is_by_hook,
             is_taken: !only_forwards && !waits && (answers || routes && elected.is_none() && !is_standby),
             is_settled: inputs.ready && !inputs.disabled && !is_new && !is_waiting && !waits,

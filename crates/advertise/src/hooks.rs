@@ -127,6 +127,7 @@ impl Task {
         }
         for (&address, vip) in &mut self.vips {
             vip.queue.set_hooks(hooks.iter().filter(|hook| hook.covers(address)).cloned().collect());
+            vip.queue.set_serves_nobody(current.vips.get(&address).is_some_and(|state| state.serves_nobody));
             let takes_by_peers = current.takes_by_peers(self.local, address);
             match (vip.queue.has_vip(), current.has(address)) {
                 // After a partition or a false suspicion, the address leads to whichever member ran its hook last.

@@ -66,7 +66,8 @@ impl Takeovers {
         let mut before = std::mem::take(self).groups;
         let mut delayed = Delayed::new();
         for (group, servers) in groups(facts.servers) {
-            let delay = servers[0].takeover_delay;
+            // The default can differ between the services of a group.
+            let delay = servers.iter().map(|server| server.takeover_delay).max().unwrap_or_default();
             if delay.is_zero() {
                 continue;
             }

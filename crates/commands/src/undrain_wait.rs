@@ -81,6 +81,9 @@ fn of_backends(
         None if backends.is_empty() => {
             Progress::Done(format!("{name} stays drained, and takes no new connections"))
         }
+        None if backends.iter().all(|(_, backend)| backend.standby) => {
+            Progress::Done(format!("{name} is usable, and on standby{except}"))
+        }
         None if backends.iter().all(|(_, backend)| backend.spare) => {
             Progress::Done(format!("{name} is usable as a spare{except}"))
         }
@@ -94,7 +97,7 @@ fn stays_out(order: &Order, backend: &BackendStatus) -> bool {
     let is_own = |author: &str| author == order.author || author.ends_with(&format!("({})", order.author));
     match &backend.overridden {
         Some(set) if set.says != "drain" => order.keep_weight && set.says == "weight 0",
-        Some(set) if set.author == ON_RECOVERY => order.host.is_some(),
+        Some(set) if set.author == ON_RECOVERY => order.host.is_some() && !backend.standby,
         Some(set) => order.keep_others && !is_own(&set.author),
         None => order.keep_others && (backend.drain || backend.weight == 0),
     }
@@ -120,7 +123,7 @@ fn selected<'a>(services: &'a Services, order: &Order, name: &str) -> Vec<(&'a s
 }
 
 fn obstacle(backend: &BackendStatus, passed_before: Option<u64>) -> Option<String> {
-    if backend.drain || backend.weight == 0 {
+    if backend.drain && !backend.standby || backend.weight == 0 {
         Some("is still drained, or has weight 0".to_owned())
     } else if backend.health == BackendHealth::Unhealthy {
         Some(

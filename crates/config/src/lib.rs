@@ -72,6 +72,7 @@ pub use model::kubernetes::{
 pub use model::notation::duration_text;
 pub use model::old_members::unsupported_setting;
 pub use model::on_members::{Active, BackendSource, OnMembers, OnMove, Priority};
+pub use model::one_writer::{CheckOrigins, ServiceOrigins};
 pub use model::placement::{LabelRequirement, Labels, Placement, Placements, Restriction};
 pub use model::restart_required::is_reloadable;
 pub use model::row_rules::conflict_with_rows;

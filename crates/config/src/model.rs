@@ -22,6 +22,7 @@ pub(crate) mod kubernetes;
 pub(crate) mod notation;
 pub(crate) mod old_members;
 pub(crate) mod on_members;
+pub(crate) mod one_writer;
 pub(crate) mod placement;
 pub(crate) mod restart_required;
 pub(crate) mod row_rules;

@@ -19,6 +19,7 @@ mod kubernetes;
 mod large_input;
 mod mistakes;
 mod on_members;
+mod one_writer;
 mod pinned;
 mod service_options;
 mod shared_file;

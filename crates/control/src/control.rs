@@ -41,6 +41,7 @@ mod lasting_guesses;
 mod load_scan;
 mod lost_holders;
 mod nat_retention;
+mod orphaned_sessions;
 mod pick_lists;
 mod pinned_slots;
 mod removed_backends;
@@ -762,6 +763,16 @@ impl Control {
         self.install();
     }
 
+    /// Drops the new flows of these services, until they get backends again. This needs no table, so it takes effect at once.
+    pub fn withhold(&mut self, now: Instant, services: &[ServiceKey]) {
+        let listed =
+            self.planner.services().enumerate().filter(|(_, service)| services.contains(&service.key()));
+        for index in listed.map(|(index, _)| index).collect::<Vec<_>>() {
+            self.planner.set_usable(index, &[], now);
+        }
+        self.install();
+    }
+
     /// Gives the planner the backends for new flows, without installing its plan.
     ///
     /// A backup usually has no record of a half-open or young flow, and relies on the hash to find its backend. If the
@@ -828,6 +839,10 @@ impl Control {
             self.scans.unconfirmed.set_recoveries(self.planner.recoveries());
         }
         self.scans.probes.set_backends(self.planner.reset_backends());
+        let of_services = self.planner.services().zip(failed);
+        let unreachable = of_services
+            .flat_map(|(service, failed)| failed.unreachable.iter().map(|id| (service.key(), *id)));
+        self.scans.probes.orphans.set_unreachable(&unreachable.collect());
     }
 
     /// Notes the services in which a backend's health is undecided. Other members may have decided already, and would then

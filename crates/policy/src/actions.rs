@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_admin::{Done, Order, Refusal, VipStatus};
-use phalanx_config::{MAX_WEIGHT, Protocol, ServiceSpec};
+use phalanx_config::{MAX_WEIGHT, OnRecovery, Protocol, ServiceSpec};
 use phalanx_control::overrides::{
     Cause, MAX_DURATION, Override, OverrideExchange, OverrideRequest, OverrideValue, Subject, operator,
 };
@@ -22,7 +22,10 @@ pub mod configured_value;
 pub mod name_lookup;
 pub mod rebalance;
 mod site_drain;
+mod switchover;
 mod undrain;
+
+pub use switchover::has_standby_drain;
 
 /// Ends a refusal that `force` overrides.
 const FORCE_HINT: &str = "; use --force to proceed anyway";
@@ -179,8 +182,23 @@ impl Actions<'_> {
                         Target::Backends(service, _) => Some(*service),
                         Target::Member(_) => None,
                     }));
+                    let switched = targets.iter().filter_map(|target| match target {
+                        Target::Backends(service, backends) => {
+                            self.successor(service, backends).map(|_| service.name.clone())
+                        }
+                        Target::Member(_) => None,
+                    });
+                    let switched: Vec<String> = switched.collect();
+                    let switchover = if switched.is_empty() {
+                        String::new()
+                    } else {
+                        format!(
+                            ", but are reset in {}, where the drain is a switchover",
+                            name_lookup::list(&switched)
+                        )
+                    };
                     format!(
-                        "host {host} is draining in {services} services: no member sends it new connections{except}; existing ones continue{until}"
+                        "host {host} is draining in {services} services: no member sends it new connections{except}; existing ones continue{until}{switchover}"
                     )
                 }
             };
@@ -219,6 +237,11 @@ impl Actions<'_> {
                             "{name} now has weight {weight}; it takes effect once flows have been transferred"
                         )
                     }
+                    _ if let Some(service) = self.switched_with(*id).next() => format!(
+                        "{name} is draining, which is a switchover of service {}: its VIPs are moving to other members, and \
+                         that service's connections are reset",
+                        service.name
+                    ),
                     _ if has_server => {
                         let until = deadline.map(|time| format!(" for {}", humantime::format_duration(time)));
                         format!(
@@ -236,11 +259,13 @@ impl Actions<'_> {
             Target::Backends(service, backends) => {
                 if takes_none && !order.force {
                     self.refuse_last_backend(service, backends)?;
+                    self.refuse_passing_switchover(order, service, backends)?;
                 }
                 let has_failed = |backend: &&BackendKey| {
-                    let set =
-                        self.exchange.overrides().get(self.now, &Subject::Backend(service.key(), **backend));
+                    let subject = Subject::Backend(service.key(), **backend);
+                    let set = self.exchange.overrides().get(self.now, &subject);
                     set.is_some_and(|set| set.cause() == Some(Cause::Failure))
+                        && !self.has_standby_drain(&subject)
                 };
                 // With manual recovery, only an undrain may return a failed backend. A weight would return it, and so
                 // would an override that expires, unless it is a host's drain, which keeps the existing one.
@@ -265,6 +290,10 @@ impl Actions<'_> {
                     OverrideValue::Weight(weight) if weight > 0 => {
                         format!("{name} now has weight {weight} on all members")
                     }
+                    _ if let Some(next) = self.successor(service, backends) => format!(
+                        "{name} is draining, which is a switchover: {} becomes the writer, and the existing connections are reset",
+                        next.label()
+                    ),
                     _ => {
                         let deadline_effect = deadline_effect(service.protocol);
                         let then = deadline.map(|time| {
@@ -291,12 +320,15 @@ impl Actions<'_> {
 
     /// Returns the drain of `subject` if a request for its host must leave that drain in force.
     ///
-    /// That holds for a drain after a failure, and with `keep_others` for another operator's drain.
+    /// That holds for a drain after a failure or a switchover with manual recovery, and with `keep_others` for another operator's drain.
     fn drain_to_keep(&self, order: &Order, subject: &Subject) -> Option<&Override> {
         let set = self.exchange.overrides().get(self.now, subject).filter(|_| order.host.is_some())?;
         let is_kept = match set.cause() {
-            Some(Cause::Failure) => true,
+            Some(Cause::Failure) => !self.has_standby_drain(subject),
             Some(Cause::Ejection) => false,
+            None if self.recovery_of_former_writer(subject) == Some(OnRecovery::Manual) && !order.force => {
+                true
+            }
             None => {
                 order.keep_others
                     && set.value == OverrideValue::Drain
@@ -376,7 +408,8 @@ impl Actions<'_> {
         let has_other = |healthy: bool| {
             service.backends.iter().any(|one| {
                 let is_healthy = self.health.is_usable(service.key(), service.backend_id(one));
-                !backends.contains(&one.key()) && one.effective_weight() > 0 && (is_healthy || !healthy)
+                let takes_connections = one.effective_weight() > 0 && (is_healthy || !healthy);
+                !backends.contains(&one.key()) && (takes_connections || self.is_on_standby(service, one))
             })
         };
         let mut drained = service.backends.iter().filter(|one| backends.contains(&one.key()));

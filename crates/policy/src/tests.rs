@@ -33,6 +33,7 @@ mod host_drains;
 mod missing_replies;
 mod site_displays;
 mod site_reach;
+mod switchovers;
 
 const LOCAL: MemberId = MemberId(1);
 const SECOND: Duration = Duration::from_secs(1);

@@ -100,9 +100,9 @@ pub(crate) fn backend_identity(backend: &BackendSpec) -> String {
     backend.key().to_string()
 }
 
-/// Returns the records' values for a service. Defaults are omitted, so equal services have equal values.
+/// Returns the records' values for a service. The general defaults are omitted, so equal services have equal values.
 pub(crate) fn definition(service: &ServiceSpec) -> Definition {
-    let mut settings = service.definition();
+    let mut settings = service.stored_definition();
     let backends = std::mem::take(&mut settings.backend);
     let backends = service.backends.iter().zip(&backends);
     let mut backends: BTreeMap<String, String> =
@@ -202,6 +202,7 @@ pub(crate) fn parse(
             }
         }
         spec.backends.sort_by_key(|backend| (positions.get(&backend.key()).copied(), backend.key()));
+        spec.apply_writer_defaults();
     }
     (spec, problems)
 }

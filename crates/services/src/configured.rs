@@ -9,6 +9,7 @@ use phalanx_admin::ServiceSource;
 use phalanx_config::{BackendSpec, Config, OwnerSite, ScoringKind, ServiceSpec, backends_digest};
 use phalanx_control::overrides::{OverrideValue, Overrides, Subject, Suspended};
 use phalanx_forwarder::ServiceKey;
+use phalanx_membership::Release;
 
 use crate::applied::make_names_unique;
 use crate::kubernetes::KubernetesServices;
@@ -58,17 +59,25 @@ impl Configured {
     /// service can move to the catalog without an outage: it is applied first, and then deleted from the files.
     /// Kubernetes comes last.
     pub fn new(file: &Config, applied: Arc<Vec<ServiceSpec>>, kubernetes: Arc<KubernetesServices>) -> Self {
-        Self::except(file, applied, kubernetes, &Suspended::default())
+        Self::except(file, applied, kubernetes, &Suspended::default(), Release::V0_10)
     }
 
-    /// Like [`Self::new`], but without the `suspended` services.
+    /// Like [`Self::new`], but without the `suspended` services, and with the defaults of the cluster's `oldest` release.
     pub fn except(
         file: &Config,
         applied: Arc<Vec<ServiceSpec>>,
         kubernetes: Arc<KubernetesServices>,
         suspended: &Suspended,
+        oldest: Release,
     ) -> Self {
         let (mut services, mut conflicts, left_out) = resolve(file, &applied);
+        if oldest < Release::V0_10 {
+            for service in &mut services {
+                if let Some(previous) = service.as_in_previous_release() {
+                    *service = previous;
+                }
+            }
+        }
         let first_of_kubernetes = services.len();
         conflicts.extend(resolve_kubernetes(file, &mut services, &kubernetes.services));
         conflicts.extend(make_names_unique(&mut services));

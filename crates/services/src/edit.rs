@@ -251,7 +251,7 @@ impl Editor<'_> {
         request: &EditRequest,
         warnings: &mut Vec<EditWarning>,
     ) -> Result<(Desired, Option<String>), EditRefusal> {
-        let service = match &request.edit {
+        let mut service = match &request.edit {
             Edit::Acknowledge => return Ok((Desired::new(), None)),
             Edit::Rollback { revision } => return Ok((self.services_at(revision, warnings)?, None)),
             Edit::Apply { document: Document { text, format }, prune } => {
@@ -321,6 +321,7 @@ impl Editor<'_> {
                 service
             }
         };
+        service.apply_writer_defaults();
         let identity = identity(&service);
         Ok((Desired::from([(identity.clone(), Some(service))]), Some(identity)))
     }

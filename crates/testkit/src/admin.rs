@@ -311,6 +311,7 @@ impl AdminSource for Fake {
                     drain: false,
                     removed: false,
                     spare: false,
+                    standby: false,
                     health: BackendHealth::Unhealthy,
                     awaits_check: false,
                     health_unknown: false,

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 /// A database can fail over during a pause of this length.
-const LONG_PAUSE: Duration = Duration::from_secs(3);
+pub const LONG_PAUSE: Duration = Duration::from_secs(3);
 
 /// After the member's return, its restarted checks have results and its peers have connected within this time.
 const RECHECK_TIME: Duration = Duration::from_secs(3);

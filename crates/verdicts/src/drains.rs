@@ -2,6 +2,7 @@
 
 pub(crate) mod manual_recovery;
 pub(crate) mod provisional;
+mod stay;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -56,7 +57,7 @@ impl Verdicts {
     /// Drains the failed backends on which the members of all sites agree.
     pub(crate) fn decide_drains(&mut self, context: &mut Context<'_>) {
         // A drain spreads when a member that was cut off returns.
-        if self.doubt.is_in_doubt() || self.isolation == Isolation::Unsure {
+        if self.may_be_cut_off() {
             return;
         }
         let claims: Vec<(ServiceBackend, Failed)> =
@@ -99,23 +100,30 @@ impl Verdicts {
         if self.peers.view.get(self.local).is_none_or(|own| own.metadata.weight == 0) {
             return Vec::new();
         }
-        let mut findings = Vec::new();
-        for (backend, failed) in self.drain_claims() {
+        let of_drains = self.drain_claims().filter_map(|(_, failed)| {
             let service = &self.services.served[failed.service];
-            let Some(check) = service.health_of(&service.backends[failed.backend]) else { continue };
-            let has_lasted = failed
-                .is_awaited_since
-                .is_some_and(|since| now >= since + check.interval + check.timeout + STEPS_ASIDE_WITHIN);
-            if has_lasted
-                && let Tally::Objection(objector) = self.votes.tally(now, backend, self.all_members())
+            Some((service, &service.backends[failed.backend], failed.is_awaited_since?))
+        });
+        let mut findings = Vec::new();
+        for (service, spec, since) in of_drains.chain(self.awaited_servers()) {
+            let Some(check) = service.health_of(spec) else { continue };
+            let backend = (service.key(), spec.key());
+            if now >= since + check.interval + check.timeout + STEPS_ASIDE_WITHIN
+                && let Tally::Objection(objector) = self.votes.tally(now, &backend, self.all_members())
+                && !findings.contains(&Finding::FailoverBlocked { backend, objector })
             {
-                findings.push(Finding::FailoverBlocked { backend: *backend, objector });
+                findings.push(Finding::FailoverBlocked { backend, objector });
             }
         }
         findings
     }
 
-    fn all_members(&self) -> impl Iterator<Item = MemberId> {
+    /// Returns true if this member is cut off, may be, or has only just returned.
+    pub(crate) fn may_be_cut_off(&self) -> bool {
+        self.doubt.is_in_doubt() || self.isolation == Isolation::Unsure
+    }
+
+    pub(crate) fn all_members(&self) -> impl Iterator<Item = MemberId> {
         self.peers.cluster.members.iter().map(|member| member.id)
     }
 

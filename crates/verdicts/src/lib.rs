@@ -18,11 +18,13 @@ mod selection;
 mod server_state;
 mod verdicts;
 mod votes;
+mod writers;
 
 pub use checks::{
     BackendCheck, CheckPlan, Checked, Checks, Health, HealthChange, HealthStatusHandle, Outcome, OwnAddress,
     Report, Subscriber, Symptom, silent_vip_causes,
 };
+pub use doubt::LONG_PAUSE;
 pub use drains::provisional::{needs_every_choice, route};
 pub use inputs::{Context, LostMember, Paths, Peers, Services};
 pub use selection::{

@@ -15,7 +15,7 @@ use phalanx_flow::member::Liveness;
 use phalanx_flow::{BackendId, MemberId};
 use phalanx_forwarder::BackendKey;
 
-use self::eviction::{Evidence, Ground, overdue};
+use self::eviction::{Evidence, Ground, ids_of, overdue};
 use crate::votes::PATIENCE;
 use crate::{ServiceBackend, Verdicts};
 
@@ -35,6 +35,8 @@ struct Candidate {
     service: usize,
     id: BackendId,
     ground: Ground,
+    /// The members have agreed on another writer.
+    is_replaced: bool,
     /// A member without peers has had no reason to suspect its own link since this time.
     trusts_link_since: Instant,
     is_agreed: bool,
@@ -57,6 +59,7 @@ impl Verdicts {
                     service: index,
                     id,
                     ground,
+                    is_replaced: self.writers.is_replaced(service, backend.1, self.health()),
                     trusts_link_since: known.map_or(now, |known| known.trusts_link_since),
                     is_agreed: known.is_some_and(|known| known.is_agreed),
                 };
@@ -69,7 +72,9 @@ impl Verdicts {
     /// Iterates over the backends whose connections this member votes to reset.
     pub(crate) fn reset_claims(&self) -> impl Iterator<Item = ServiceBackend> {
         let claims = self.resets.candidates.iter().filter(|((service, _), candidate)| {
-            candidate.ground == Ground::Standby || !self.checks.has_recovered(*service, candidate.id)
+            candidate.ground == Ground::Standby
+                || candidate.is_replaced
+                || !self.checks.has_recovered(*service, candidate.id)
         });
         claims.map(|(backend, _)| *backend)
     }
@@ -95,7 +100,8 @@ impl Verdicts {
                     candidate.trusts_link_since = now;
                 }
                 // When a link returns, clients' packets can arrive before any peer does.
-                let has_waited = !has_lost_peers || now >= candidate.trusts_link_since + PATIENCE;
+                let has_waited =
+                    !has_lost_peers || candidate.is_replaced || now >= candidate.trusts_link_since + PATIENCE;
                 let voters = self.peers.reset_voters().map(|member| member.id);
                 has_waited && !self.doubt.is_in_doubt() && self.votes.tally(now, backend, voters).is_agreed()
             };
@@ -141,6 +147,7 @@ impl Verdicts {
         overrides: &Overrides,
     ) -> FailedBackends {
         let mut evicted = overdue(now, service, overrides);
+        evicted.extend(self.writers.removed(service).iter().flat_map(|backend| ids_of(service, *backend)));
         let mut unprobed = Vec::new();
         for &(id, ground) in evictable {
             let candidate = self.resets.candidates.get(&(service.key(), BackendKey::of(&id)));
@@ -154,15 +161,28 @@ impl Verdicts {
             }
         }
         let ids = service.backends.iter().map(|backend| service.backend_id(backend));
-        let unhealthy = ids.filter(|id| self.health().is_unhealthy(service.key(), *id)).collect();
+        let unhealthy: Vec<BackendId> =
+            ids.filter(|id| self.health().is_unhealthy(service.key(), *id)).collect();
         let drained = service.backends.iter().filter(|backend| backend.effective_weight() == 0);
         let drained = drained.map(|backend| service.backend_id(backend));
         let drained = drained.filter(|id| id.snat_endpoint().is_some()).collect();
-        FailedBackends { unhealthy, evicted, unprobed, unpinned: Vec::new(), drained }
+        let is_silent = |id: &&BackendId| {
+            id.snat_endpoint().is_some()
+                && service.enforces_one_writer()
+                && self.checks.own_result(service.key(), **id).is_some_and(|check| check.is_silent)
+        };
+        let unreachable = unhealthy.iter().filter(is_silent).copied().collect();
+        FailedBackends { unhealthy, evicted, unprobed, unpinned: Vec::new(), drained, unreachable }
     }
 
     pub(crate) fn evidence<'a>(&'a self, now: Instant, overrides: &'a Overrides) -> Evidence<'a> {
-        Evidence { now, health: self.health(), overrides, dead_machines: &self.resets.dead_machines }
+        Evidence {
+            now,
+            health: self.health(),
+            overrides,
+            dead_machines: &self.resets.dead_machines,
+            writers: &self.writers,
+        }
     }
 
     /// Returns true if a member without peers may be cut off, or may have lost only its path to the service's backends.

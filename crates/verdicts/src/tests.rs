@@ -20,6 +20,7 @@ mod primaries;
 mod provisional_drains;
 mod resets;
 mod silent_sites;
+mod writers;
 
 const LOCAL: MemberId = MemberId(1);
 const SECOND: Duration = Duration::from_secs(1);

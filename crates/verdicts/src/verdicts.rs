@@ -24,6 +24,7 @@ use crate::selection::Cuts;
 use crate::selection::primaries::{Primaries, rivals};
 use crate::selection::silent_sites::SilentSites;
 use crate::votes::{Claim, Votes};
+use crate::writers::{Writers, needs_agreement};
 use crate::{
     CheckPlan, Checks, Context, Health, HealthChange, HealthTable, Paths, Peers, Report, Selection,
     ServiceBackend, Services, Vote,
@@ -61,6 +62,9 @@ pub struct Verdicts {
     pub(crate) manual_recovery: ManualRecovery,
     pub(crate) provisional: ProvisionalDrains,
     primaries: Primaries,
+    pub(crate) writers: Writers,
+    /// The overrides that `services` include.
+    pub(crate) overrides_in_force: Arc<Overrides>,
     outputs: VecDeque<Output>,
 }
 
@@ -72,6 +76,8 @@ pub enum Output {
     /// Pass these lists to [`Control::end_evictions`] now. A peer may be giving a backend new connections, so resets that are no
     /// longer agreed cannot wait for a selection.
     EndEvictions(Vec<FailedBackends>),
+    /// Pass these services to [`Control::withhold`] now. Their server may have been replaced, which cannot wait for a selection.
+    Withhold(Vec<ServiceKey>),
     /// Report this change once the next selection is in force.
     Changed(HealthChange),
     /// Run this check ahead of its schedule.
@@ -135,6 +141,8 @@ impl Verdicts {
             manual_recovery: ManualRecovery::default(),
             provisional: ProvisionalDrains::default(),
             primaries: Primaries::default(),
+            writers: Writers::default(),
+            overrides_in_force: Arc::default(),
             outputs: VecDeque::new(),
         }
     }
@@ -174,8 +182,9 @@ impl Verdicts {
             self.checks.health()
         };
         let mut health = self.health.next(&services.served, results).with_wavering(&self.checks);
-        for service in services.served.iter().filter(|service| has_one_writer(service)) {
+        for service in services.served.iter().filter(|service| is_database(service)) {
             health.withhold(service.key(), self.possible_second_writers(service, &health));
+            self.await_agreement(service, &mut health);
         }
         let mut selection =
             Selection::new(now, services, health, &self.cuts, self.slow_start.clone(), is_joining);
@@ -241,6 +250,10 @@ impl Verdicts {
         selection: &Selection,
     ) -> Vec<FailedBackends> {
         let now = context.now;
+        self.overrides_in_force = Arc::clone(context.overrides.overrides());
+        let unagreed =
+            self.update_writers(now, &services.served, &selection.health, context.overrides.overrides());
+        self.withhold(unagreed);
         self.services = Arc::clone(services);
         self.slow_start.clone_from(&selection.slow_start);
         let before = std::mem::replace(&mut self.health, Arc::clone(&selection.health));
@@ -258,6 +271,7 @@ impl Verdicts {
             context.overrides.overrides(),
         );
         self.check_waiting_substitutes(&before);
+        self.find_abandoned(now);
         self.find_evictable(now, context.overrides.overrides());
         // The result below includes any new agreement, so this needs no further selection.
         self.count_votes(context);
@@ -296,9 +310,18 @@ impl Verdicts {
     /// Builds the reply to a peer that would reset the connections of `asked`, or drain them.
     pub fn votes(&mut self, now: Instant, overrides: &Overrides, asked: &[ServiceBackend]) -> Vec<Vote> {
         let votes = self.own_votes(now, overrides, asked);
-        let unhealthy = asked.iter().zip(&votes).filter(|(_, vote)| **vote == Vote::Unhealthy);
-        self.cast.extend(unhealthy.map(|(backend, _)| *backend));
+        for (backend, _) in asked.iter().zip(&votes).filter(|(_, vote)| **vote == Vote::Unhealthy) {
+            self.cast.insert(*backend);
+            self.votes.handle_query(backend);
+        }
         votes
+    }
+
+    /// Sends the queries that [`Self::votes`] has made due. Call it afterwards.
+    pub fn handle_votes_sent(&mut self, context: &mut Context<'_>) {
+        if self.votes.has_due_query() {
+            self.review(context);
+        }
     }
 
     /// Handles the reply to [`Output::AskVotes`].
@@ -365,7 +388,11 @@ impl Verdicts {
             self.unrouted.entry(*address).or_insert(now);
         }
         self.paths = paths;
-        if std::mem::take(&mut self.has_deferred_changes) || self.health.has_settled(&self.checks) {
+        let has_new_abandoned = self.find_abandoned(now);
+        if std::mem::take(&mut self.has_deferred_changes)
+            || has_new_abandoned
+            || self.health.has_settled(&self.checks)
+        {
             self.outputs.push_back(Output::Reselect);
         }
         self.watch_drains(context);
@@ -387,7 +414,7 @@ impl Verdicts {
             self.services
                 .served
                 .iter()
-                .filter(|service| has_one_writer(service))
+                .filter(|service| is_database(service))
                 .map(ServiceSpec::key)
                 .collect::<HashSet<_>>()
         });
@@ -413,10 +440,14 @@ impl Verdicts {
     }
 
     /// Returns the backends of a database that must get no new connection yet, whatever their health.
-    fn possible_second_writers(&self, service: &ServiceSpec, health: &HealthTable) -> Vec<BackendId> {
+    pub(crate) fn possible_second_writers(
+        &self,
+        service: &ServiceSpec,
+        health: &HealthTable,
+    ) -> Vec<BackendId> {
         let key = service.key();
         let ids = || service.backends.iter().map(|backend| service.backend_id(backend));
-        if service.has_manual_recovery() && self.doubt.awaits_overrides() {
+        if service.drains_failed_backends() && self.doubt.awaits_overrides() {
             return ids().collect();
         }
         // The roles may have changed while this member was cut off or paused.
@@ -425,7 +456,7 @@ impl Verdicts {
                 && self.checks.latest(key, *id) == Some(Latest::Outdated)
         };
         let mut withheld: Vec<BackendId> = ids().filter(is_outdated).collect();
-        if service.has_manual_recovery() {
+        if service.drains_failed_backends() {
             withheld.extend(self.manual_recovery.waiting_substitutes(service, health));
         }
         if service.single_primary {
@@ -454,8 +485,15 @@ impl Verdicts {
             self.connected.iter().copied().filter(|peer| view.get(*peer).is_some()).collect();
         self.outputs.extend(self.peer_results.poll_peer(&at_site).map(Output::AskResults));
         self.withdraw_votes(now, &overrides);
-        // A starting member does not know its peers yet, and a vote without voters would count as unanimous.
+        let of_writers = self.writer_claims();
+        self.votes.set_urgent(of_writers.clone());
+        let failed = |backend: &ServiceBackend| (*backend, Claim::Failed);
+        // A starting member resets and drains nothing, but learns which servers its peers use.
         if !view.has_joined(self.local) {
+            self.votes.set_claims(now, &of_writers.iter().map(failed).collect());
+            let queries = self.votes.poll_queries(now, |_, _| true);
+            self.outputs.extend(queries.into_iter().map(|(peer, backends)| Output::AskVotes(peer, backends)));
+            self.change_writers(now);
             return false;
         }
 
@@ -464,6 +502,10 @@ impl Verdicts {
         let mut of_cluster: BTreeMap<ServiceBackend, Claim> =
             drained_by_cut.iter().map(|backend| (*backend, Claim::Recovered)).collect();
         of_cluster.extend(self.drain_claims().map(|(backend, _)| (*backend, Claim::Failed)));
+        let recalls = self.recalls(now, &overrides);
+        for backend in of_writers.iter().chain(recalls.iter().flat_map(|recall| &recall.failed)) {
+            of_cluster.entry(*backend).or_insert(Claim::Failed);
+        }
         let mut claims = of_cluster.clone();
         for backend in self.reset_claims() {
             claims.entry(backend).or_insert(Claim::Failed);
@@ -476,13 +518,27 @@ impl Verdicts {
         self.outputs.extend(queries.into_iter().map(|(peer, backends)| Output::AskVotes(peer, backends)));
 
         self.decide_drains(context);
+        self.decide_standbys(context, &recalls);
         if !drained_by_cut.is_empty() {
             // A substitute may just have got a connection, which makes the drain firm.
             self.watch_drains(context);
             let drained_by_cut = self.provisional.drained_by_cut(now, context.overrides.overrides());
             self.clear_drains(context, drained_by_cut);
         }
+        if self.change_writers(now) {
+            // The claims become those of the resets, and so keep their votes.
+            self.find_evictable(now, &overrides);
+        }
         self.decide_resets(now, &overrides)
+    }
+
+    /// Acts on the votes on the writers. Returns true if the servers in use have changed.
+    fn change_writers(&mut self, now: Instant) -> bool {
+        let has_changed = self.decide_writers(now);
+        if has_changed {
+            self.outputs.push_back(Output::Reselect);
+        }
+        has_changed
     }
 
     /// Returns this member's vote on each of the `asked` backends. It goes by the latest check, so that the peers stop resetting
@@ -498,7 +554,11 @@ impl Verdicts {
             let id = service.backend_id(backend);
             let has_failed = self.health.is_unhealthy(*key, id) && !self.checks.has_recovered(*key, id);
             let is_displaced = evidence.is_displaced(service, backend) && !self.may_need_spares(service);
-            Some(if has_failed || is_displaced { Vote::Unhealthy } else { Vote::NotUnhealthy })
+            Some(if has_failed || is_displaced || self.has_given_up(service, backend) {
+                Vote::Unhealthy
+            } else {
+                Vote::NotUnhealthy
+            })
         };
         asked.iter().map(|backend| vote(backend).unwrap_or(Vote::Abstain)).collect()
     }
@@ -546,9 +606,19 @@ impl Verdicts {
     /// Renews all that a member has missed while it was cut off or paused: its checks' results, and its peers' overrides.
     fn restart_checks(&mut self, context: &mut Context<'_>) {
         self.checks.doubt();
+        let unagreed = self.writers.forget_agreements(context.now);
+        self.withhold(unagreed);
+        self.votes.handle_return(context.now);
         self.outputs.push_back(Output::RestartChecks);
         context.overrides.share();
         self.review(context);
+    }
+
+    /// Keeps new connections from all backends of these services, until the next selection is in force.
+    fn withhold(&mut self, services: Vec<ServiceKey>) {
+        if !services.is_empty() {
+            self.outputs.extend([Output::Withhold(services), Output::Reselect]);
+        }
     }
 
     /// Checks the substitutes that have begun to wait for a drain. That needs a check which they have passed since the failure.
@@ -610,6 +680,6 @@ impl Verdicts {
 }
 
 /// Returns true if the service's settings show that its backends are a database's, in which roles matter.
-fn has_one_writer(service: &ServiceSpec) -> bool {
-    service.role.is_some() || service.has_manual_recovery()
+fn is_database(service: &ServiceSpec) -> bool {
+    service.role.is_some() || service.drains_failed_backends() || needs_agreement(service)
 }

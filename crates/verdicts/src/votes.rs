@@ -9,6 +9,7 @@
 //! | does not find it unhealthy | an objection, until the peer withdraws it, leaves or is confirmed dead |
 //! | is silent | a reason to wait, for [`PATIENCE`] |
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -68,6 +69,8 @@ pub(crate) enum Tally {
 pub(crate) struct Votes {
     /// Each claim has the time since which votes count for it.
     claims: BTreeMap<ServiceBackend, (Claim, Instant)>,
+    /// The claims for whose confirmation clients wait.
+    urgent: BTreeSet<ServiceBackend>,
     voters: BTreeMap<MemberId, Voter>,
 }
 
@@ -81,6 +84,8 @@ struct Voter {
     /// The backends of the query that awaits its reply.
     pending: Option<Vec<ServiceBackend>>,
     asked_at: Option<Instant>,
+    /// It is asked as soon as it has no query pending.
+    is_due: bool,
     /// The time of its latest query, if that got no reply.
     unanswered_at: Option<Instant>,
 }
@@ -126,6 +131,11 @@ impl Votes {
         tally
     }
 
+    /// Returns true if a peer must be asked about an urgent claim now.
+    pub(crate) fn has_due_query(&self) -> bool {
+        !self.urgent.is_empty() && self.voters.values().any(|voter| voter.is_due && voter.pending.is_none())
+    }
+
     /// Replaces the open claims. One that is still open keeps its votes.
     pub(crate) fn set_claims(&mut self, now: Instant, claims: &BTreeMap<ServiceBackend, Claim>) {
         self.claims.retain(|backend, (claim, _)| claims.get(backend) == Some(claim));
@@ -133,8 +143,31 @@ impl Votes {
             voter.votes.retain(|backend, _| self.claims.contains_key(backend));
         }
         for (backend, claim) in claims {
-            self.claims.entry(*backend).or_insert((*claim, now));
+            if let Entry::Vacant(entry) = self.claims.entry(*backend) {
+                entry.insert((*claim, now));
+                self.voters.values_mut().for_each(|voter| voter.is_due = true);
+            }
         }
+    }
+
+    /// Has the peers asked often about these claims, for as long as they have not confirmed them.
+    pub(crate) fn set_urgent(&mut self, urgent: BTreeSet<ServiceBackend>) {
+        self.urgent = urgent;
+    }
+
+    /// Handles a peer's query about a backend. A peer that has objected to an urgent claim may have come to share it, and
+    /// is about to act on it, so the objectors are asked again at once.
+    pub(crate) fn handle_query(&mut self, backend: &ServiceBackend) {
+        if self.urgent.contains(backend) {
+            for voter in self.voters.values_mut() {
+                voter.is_due |= voter.votes.get(backend).is_none_or(|(vote, _)| *vote == Vote::NotUnhealthy);
+            }
+        }
+    }
+
+    /// Suspends all agreements until each peer has voted again, because this member has missed their withdrawals.
+    pub(crate) fn handle_return(&mut self, now: Instant) {
+        self.voters.values_mut().for_each(|voter| voter.since = now);
     }
 
     /// Replaces the peers. `suspected` has those of them that have stopped answering.
@@ -208,10 +241,12 @@ impl Votes {
         let mut queries = Vec::new();
         for (peer, voter) in self.voters.iter_mut().filter(|(_, voter)| voter.pending.is_none()) {
             let claims = || self.claims.iter().filter(|(backend, _)| concerns(*peer, backend));
-            let intervals = claims()
-                .map(|(backend, (claim, claimed_at))| voter.interval(now, backend, *claim, *claimed_at));
+            let intervals = claims().map(|(backend, (claim, claimed_at))| {
+                voter.interval(now, backend, (*claim, *claimed_at), self.urgent.contains(backend))
+            });
             let Some(interval) = intervals.min() else { continue };
-            if voter.asked_at.is_none_or(|at| now >= at + interval) {
+            if voter.is_due || voter.asked_at.is_none_or(|at| now >= at + interval) {
+                voter.is_due = false;
                 let backends: Vec<ServiceBackend> = claims().map(|(backend, _)| *backend).collect();
                 voter.asked_at = Some(now);
                 voter.pending = Some(backends.clone());
@@ -230,6 +265,7 @@ impl Voter {
             votes: BTreeMap::new(),
             pending: None,
             asked_at: None,
+            is_due: false,
             unanswered_at: None,
         }
     }
@@ -246,15 +282,15 @@ impl Voter {
         &self,
         now: Instant,
         backend: &ServiceBackend,
-        claim: Claim,
-        claimed_at: Instant,
+        (claim, claimed_at): (Claim, Instant),
+        is_urgent: bool,
     ) -> Duration {
         let since = claimed_at.max(self.since);
         let has_confirmed =
             self.votes.get(backend).is_some_and(|(vote, at)| *vote != claim.objection() && *at >= since);
         if self.asked_at.is_some_and(|at| at < since) {
             Duration::ZERO
-        } else if !has_confirmed && now < since + PATIENCE {
+        } else if !has_confirmed && (is_urgent || now < since + PATIENCE) {
             FAST_INTERVAL
         } else {
             SLOW_INTERVAL

@@ -35,6 +35,10 @@ impl Run {
     pub(super) const fn advertises(&self) -> bool {
         self.takes && self.hook.advertises
     }
+
+    const fn may_promote(&self) -> bool {
+        self.takes && !self.hook.advertises
+    }
 }
 
 #[derive(Debug)]
@@ -56,6 +60,8 @@ pub(super) struct HookQueue {
     waiting: VecDeque<Run>,
     running: Option<Run>,
     failures: Vec<Failure>,
+    /// The member's servers are drained, so none may be promoted.
+    serves_nobody: bool,
 }
 
 impl HookQueue {
@@ -73,7 +79,7 @@ impl HookQueue {
 
     pub(super) fn is_idle(&self) -> bool {
         self.has_vip() == self.begun
-            && self.waiting.is_empty()
+            && self.waiting.iter().all(|run| self.serves_nobody && run.may_promote())
             && self.running.is_none()
             && self.failures.is_empty()
     }
@@ -90,6 +96,10 @@ impl HookQueue {
         self.waiting.retain(|run| self.hooks.contains(&run.hook));
         self.failures.retain(|failure| self.hooks.contains(&failure.run.hook));
         self.queue("reload", |hook| !before.contains(hook));
+    }
+
+    pub(super) const fn set_serves_nobody(&mut self, serves_nobody: bool) {
+        self.serves_nobody = serves_nobody;
     }
 
     pub(super) const fn set_vip(&mut self, has_vip: bool, reason: &'static str) {
@@ -115,9 +125,15 @@ impl HookQueue {
             self.failures.clear();
             self.queue(reason, |_| true);
         }
-        let due =
-            || self.failures.iter().find(|failure| Some(failure.retry_at) <= now).map(|one| one.run.clone());
-        self.running = self.waiting.pop_front().or_else(due);
+        // A run that may promote a drained server keeps its place until the undrain.
+        let serves_nobody = self.serves_nobody;
+        let may_run = |run: &Run| !(serves_nobody && run.may_promote());
+        let due = || {
+            let mut due = self.failures.iter().filter(|failure| Some(failure.retry_at) <= now);
+            due.find(|failure| may_run(&failure.run)).map(|failure| failure.run.clone())
+        };
+        let next = self.waiting.iter().position(may_run);
+        self.running = next.and_then(|position| self.waiting.remove(position)).or_else(due);
         self.running.clone()
     }
 
@@ -182,6 +198,20 @@ mod tests {
             Some(format!("{} {} {}", run.command()[0], run.event(), run.reason))
         };
         std::iter::from_fn(next).collect()
+    }
+
+    #[test]
+    fn member_that_serves_nobody_promotes_nothing_until_it_is_undrained() {
+        let now = Instant::now();
+        let mut queue = holding(&[hook("promote", false), hook("move", true)]);
+        queue.set_serves_nobody(true);
+        assert_eq!(runs(&mut queue, now), ["move take start"]);
+        assert!(queue.is_idle() && queue.is_advertised());
+        queue.set_serves_nobody(false);
+        assert_eq!(runs(&mut queue, now), ["promote take start"]);
+        queue.set_serves_nobody(true);
+        queue.set_vip(false, "drain");
+        assert_eq!(runs(&mut queue, now), ["promote release drain", "move release drain"]);
     }
 
     #[test]

@@ -7,8 +7,8 @@ use crate::model::service_spec::defaults;
 use crate::syntax::keywords::keyword;
 use crate::syntax::values::{MINUTE, MS};
 use crate::{
-    CheckProtocol, CheckTarget, HealthKind, HttpMethod, OnFailure, OnRecovery, RecordType, ReplyLength,
-    StatusList,
+    CheckOrigins, CheckProtocol, CheckTarget, HealthKind, HttpMethod, OnFailure, OnRecovery, RecordType,
+    ReplyLength, StatusList,
 };
 
 settings! {
@@ -139,7 +139,8 @@ settings! {
         },
         /// The time limit of a check.
         ///
-        /// Default: `"1s"`, or `interval` if that is shorter.
+        /// Default: `"1s"`, or `interval` if that is shorter; for the listed backends of a service with
+        /// [one writer](failed-backends.md#one-writer), `"8s"` unless the check uses UDP.
         pub timeout: Option<String> => Duration {
             default: defaults::check_timeout(check.interval),
             read: duration(10 * MS..=MINUTE),
@@ -147,7 +148,7 @@ settings! {
         /// Only for checks over TCP: the time limit for establishing the connection. It is part of `timeout`, and must not
         /// exceed it. A short limit detects a dead machine early, while a busy server has all of `timeout` to reply.
         ///
-        /// Default: the value of `timeout`.
+        /// Default: the value of `timeout`; for the listed backends of a service with one writer, at most `"3s"`.
         pub connect_timeout: Option<String> => Duration {
             default: check.timeout,
             read: duration(10 * MS..=MINUTE),
@@ -168,7 +169,8 @@ settings! {
         /// Default: `"keep"`.
         pub on_failure: Option<OnFailure> => OnFailure { default: OnFailure::Keep, read: keyword },
         /// What happens when a backend that failed passes its checks again. With `auto` it takes new connections. With
-        /// `manual` it stays drained until `phalanx undrain`.
+        /// `manual` it stays drained until `phalanx undrain`. With `stay` it stays drained for as long as another backend is
+        /// usable.
         ///
         /// Default: `"auto"`.
         pub on_recovery: Option<OnRecovery> => OnRecovery { default: OnRecovery::Auto, read: keyword },
@@ -184,6 +186,8 @@ settings! {
         /// and for a service with several ports. With method nat the default is 0, which stands for each backend's port:
         /// see [`Self::port_of`].
         pub port: u16 = 0,
+        /// Which time limits have the default for one writer.
+        pub origins: CheckOrigins = CheckOrigins::default(),
     }
 }
 

@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use crate::{
     AdminConfig, BgpConfig, ClusterConfig, Config, ForwarderConfig, HookConfig, KubernetesConfig, LogConfig,
-    MemberConfig, PinDir, ServiceDefinition, ServiceSpec, TrackerConfig,
+    MemberConfig, PinDir, ServiceDefinition, TrackerConfig,
 };
 
 /// The output of `phalanx check --show`, with sections in the manual's order.
@@ -61,7 +61,7 @@ impl Config {
             log: &self.log,
             bgp: self.bgp.clone().map(|bgp| BgpConfig { router_id: Some(self.router_id()), ..bgp }),
             kubernetes: self.kubernetes.as_ref(),
-            service: self.services.iter().map(ServiceSpec::effective_definition).collect(),
+            service: self.services.iter().map(|service| service.effective_definition(&self.hooks)).collect(),
             hook: &self.hooks,
             tracker: &self.trackers,
         }

@@ -10,7 +10,7 @@ use crate::{BackendSpec, HealthSpec, ServiceSpec};
 type Feature = (Release, &'static str, fn(&ServiceSpec) -> bool);
 
 /// The settings after version 0.9. A plain setting needs no row here if its declaration has a `since`.
-const FEATURES: &[Feature] = &[];
+const FEATURES: &[Feature] = &[(Release::V0_10, "on_recovery = \"stay\"", ServiceSpec::stays_on_substitute)];
 
 impl ServiceSpec {
     /// Returns the settings in use that a member of the previous release would misread, as they are written in the file.

@@ -21,8 +21,9 @@ pub struct OnMembers {
     pub preempt: bool,
     /// The name of the VIPs that move together, default none.
     pub group: Option<String>,
-    /// How long no member must have had the VIP before this one takes it: up to 30 min, default 0.
-    pub takeover_delay: Duration,
+    /// How long no member must have had the VIP before this one takes it: up to 30 min. The default depends on the
+    /// member's hooks: see [`ServiceSpec::takeover_delay`](crate::ServiceSpec::takeover_delay).
+    pub takeover_delay: Option<Duration>,
 }
 
 impl Default for OnMembers {
@@ -32,7 +33,7 @@ impl Default for OnMembers {
             priority: Priority::default(),
             preempt: true,
             group: None,
-            takeover_delay: Duration::ZERO,
+            takeover_delay: None,
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::syntax::values::{self, HOUR, INVALID_ADDRESS, MINUTE, MS, SECOND, boo
 use crate::{
     Active, Affinity, AllDown, BackendDefinition, BackendSource, BackendSpec, Balance, DatabaseRole,
     ForwardingMethod, GUE_PORT, HealthDefinition, HealthSpec, MAX_AFFINITY_TIMEOUT, OnMembers, OnMove,
-    Previous, Priority, Protocol, RouteAttributes, ServicePorts, Spares,
+    Previous, Priority, Protocol, RouteAttributes, ServiceOrigins, ServicePorts, Spares,
 };
 
 settings! {
@@ -77,10 +77,11 @@ settings! {
         /// is silent, or this member has started or regained its link. A planned move and a failed check do not wait.
         /// Services that move together need the same value.
         ///
-        /// Default: `"0s"`.
+        /// Default: `"0s"`; with `active = "one"`, `"3s"` on a member that has an `on_take` hook which does not advertise.
         pub takeover_delay: Option<String>,
-        /// If true, the check is meant to pass on only one server, such as a database's primary. The others' failures are then
-        /// no problem while one passes. With `backends = "members"`, `phalanx wait --safe` does not wait for a second.
+        /// If true, the check is meant to pass on only one server, such as a database's primary, and a TCP service has
+        /// [one writer](failed-backends.md#one-writer). The other servers' failures are no problem while one passes.
+        /// With `backends = "members"`, `phalanx wait --safe` does not wait for a second.
         ///
         /// Default: the value of `single_primary`.
         pub primary_only: Option<bool>,
@@ -88,7 +89,7 @@ settings! {
         /// writer. Open connections continue. It implies `primary_only`, and needs TCP, `[service.health]` and backends in
         /// `[[service.backend]]`.
         ///
-        /// Default: `false`.
+        /// Default: the value of `primary_only` where this field is valid, and `false` elsewhere.
         pub single_primary: Option<bool> => bool { default: false, read: boolean },
         /// If true, the check is meant to fail on a database's primary, so that failure is no problem.
         ///
@@ -101,9 +102,10 @@ settings! {
         pub may_be_empty: Option<bool>,
         /// What happens to a spare's connections when a regular backend is usable again, or with `active = "one"`, to a
         /// member's when another becomes the active one. With `reset`, TCP connections are reset and UDP flows move along.
-        /// A drain with a deadline waits for that first.
+        /// In a service with [one writer](failed-backends.md#one-writer), `reset` ends the connections of every server but the
+        /// writer.
         ///
-        /// Default: `"keep"`.
+        /// Default: `"keep"`; with one writer, `"reset"`.
         pub on_move: Option<OnMove> => OnMove { default: OnMove::Keep, read: keyword },
         /// The interface on which members answer ARP or NDP for the VIP. It must be one of `forwarder.interfaces`, and the same
         /// in all services of the VIP that have this field.
@@ -257,12 +259,12 @@ settings! {
         /// is also withdrawn, and packets that still arrive go to all backends, or are refused with `backends = "members"`. It is also withdrawn when all backends are
         /// drained or removed and the last connection has ended. With `refuse`, members reject new connections.
         ///
-        /// Default: `"use"`.
+        /// Default: `"use"`; with [one writer](failed-backends.md#one-writer), `"refuse"`.
         pub all_down: Option<AllDown> => AllDown { default: AllDown::Use, read: keyword },
         /// Which spare backends take new connections while no regular one is usable: all that are usable, or only the first of
         /// those, in the order of their definition.
         ///
-        /// Default: `"all"`.
+        /// Default: `"all"`; with [one writer](failed-backends.md#one-writer), `"first"`.
         pub spares: Option<Spares> => Spares { default: Spares::All, read: keyword },
         /// With method `snat`: the number of further backends that get a SYN which a backend has refused or ignored. After
         /// those, the client's retransmissions are further attempts for 3 s. With `0`, the client is refused at once.
@@ -339,6 +341,10 @@ settings! {
         pub on_members: Option<OnMembers> = None,
         /// The service's backends, in the order of their definition. Without any, its packets are dropped.
         pub backends: Vec<BackendSpec> = Vec::new(),
+        /// Which settings have the default for one writer.
+        pub origins: ServiceOrigins = ServiceOrigins::default(),
+        /// The members treat the service as version 0.9 does, because one of them runs it.
+        pub has_previous_rules: bool = false,
     }
 }
 

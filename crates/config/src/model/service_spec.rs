@@ -197,6 +197,8 @@ pub enum OnRecovery {
     Auto,
     /// The backend stays drained until an operator undrains it.
     Manual,
+    /// The backend stays drained until no other backend is usable.
+    Stay,
 }
 
 /// `health.kind` and the fields that depend on it.
@@ -403,7 +405,22 @@ impl ServiceSpec {
         self.on_move == crate::OnMove::Reset
     }
 
-    /// Returns true if a backend that failed may stay drained.
+    /// Returns true if the members drain a backend that has failed, because `on_recovery` is `manual` or `stay`.
+    pub fn drains_failed_backends(&self) -> bool {
+        self.checks().any(|health| health.on_recovery != OnRecovery::Auto)
+    }
+
+    /// Returns true if a check has `on_recovery = "stay"`.
+    pub fn stays_on_substitute(&self) -> bool {
+        self.checks().any(|health| health.on_recovery == OnRecovery::Stay)
+    }
+
+    /// Returns what happens when one of the service's backends passes its checks again.
+    pub fn recovery_of(&self, backend: &BackendSpec) -> OnRecovery {
+        self.health_of(backend).map_or(OnRecovery::Auto, |health| health.on_recovery)
+    }
+
+    /// Returns true if a check has `on_recovery = "manual"`.
     pub fn has_manual_recovery(&self) -> bool {
         self.checks().any(|health| health.on_recovery == OnRecovery::Manual)
     }

@@ -146,6 +146,7 @@ fn service(service: &ServiceSpec) -> String {
         (!direct.is_empty()).then(|| format!("direct {:016x}", digest("direct", &direct))),
         (service.all_down == AllDown::Refuse).then(|| "refuse".to_owned()),
         service.has_manual_recovery().then(|| "manual".to_owned()),
+        service.stays_on_substitute().then(|| "stay".to_owned()),
         service.eject_for.map(|_| "eject".to_owned()),
         service.resets_on_move().then(|| "reset on move".to_owned()),
         // Priorities may differ between the files.

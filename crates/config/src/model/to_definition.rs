@@ -2,29 +2,40 @@
 
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
-use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use ipnet::IpNet;
 
 use crate::model::expected_response::range_text;
 use crate::model::notation::{duration_text, source_text};
+use crate::model::one_writer::Implied;
 use crate::model::service_spec::defaults;
 use crate::{
     Active, Affinity, BackendDefinition, BackendSource, BackendSpec, BytePattern, CheckProtocol, CheckTarget,
-    Exchange, ExpectedReply, HealthDefinition, HealthKind, HealthSpec, Payload, Priority, Protocol,
-    RecordType, ReplyLength, ServiceDefinition, ServicePorts, ServiceSpec, StatusList, StatusRange, Statuses,
+    Exchange, ExpectedReply, HealthDefinition, HealthKind, HealthSpec, HookConfig, Payload, Priority,
+    Protocol, RecordType, ReplyLength, ServiceDefinition, ServicePorts, ServiceSpec, StatusList, StatusRange,
+    Statuses,
 };
 
 impl ServiceSpec {
     /// Returns the canonical definition, which omits defaults. Validating it gives an equal service.
     pub fn definition(&self) -> ServiceDefinition {
-        Defaults::Omitted.service(self)
+        let mut definition = Defaults::Omitted.service(self);
+        self.write_writer_settings(&mut definition, Implied::Omitted);
+        definition
     }
 
-    /// Returns the definition with every default filled in.
-    pub(crate) fn effective_definition(&self) -> ServiceDefinition {
-        Defaults::Written.service(self)
+    /// Returns the definition for the catalog. It spells out the defaults for one writer, which version 0.9 lacks.
+    pub fn stored_definition(&self) -> ServiceDefinition {
+        let mut definition = Defaults::Omitted.service(self);
+        self.write_writer_settings(&mut definition, Implied::Written);
+        definition
+    }
+
+    /// Returns the definition with every default filled in, for a member with these hooks.
+    pub(crate) fn effective_definition(&self, hooks: &[HookConfig]) -> ServiceDefinition {
+        let takeover_delay = self.on_members.as_ref().map(|_| duration_text(self.takeover_delay(hooks)));
+        ServiceDefinition { takeover_delay, ..Defaults::Written.service(self) }
     }
 }
 
@@ -75,9 +86,7 @@ impl Defaults {
             priority: on_members.and_then(|own| self.field(own.priority.clone(), Priority::default())),
             preempt: on_members.and_then(|own| self.field(own.preempt, true)),
             group: on_members.and_then(|own| own.group.clone()),
-            takeover_delay: on_members
-                .and_then(|own| self.field(own.takeover_delay, Duration::ZERO))
-                .map(duration_text),
+            takeover_delay: on_members.and_then(|own| own.takeover_delay).map(duration_text),
             // Also written beside `single_primary`, for clients that know only this field.
             primary_only: self.field(service.is_primary_only(), false),
             replicas_only: self.field(service.role == Some(crate::DatabaseRole::Replica), false),

@@ -27,33 +27,33 @@ pub(crate) fn database(value: &DeValue<'_>) -> Read<String> {
     if value.as_str() == Some("") { Ok(String::new()) } else { name(value) }
 }
 
-/// Checks `single_primary` against the service's other settings.
+/// Checks `single_primary` against the service's other settings. If `primary_only` implies it, it can only get warnings.
 pub(crate) fn check_single_primary(section: &mut Section<'_, '_>, service: &ServiceSpec) {
-    const KEY: &str = "single_primary";
-    let Some(line) = section.skip(KEY).filter(|_| service.single_primary) else { return };
+    let key = if section.skip("single_primary").is_some() { "single_primary" } else { "primary_only" };
+    let Some(line) = section.skip(key).filter(|_| service.single_primary) else { return };
     if service.protocol == Protocol::Udp {
         let message = "applies only with protocol = \"tcp\", because it works by ignoring SYNs: write primary_only instead";
-        section.fail(line, KEY, Kind::Conflict, message);
+        section.fail(line, key, Kind::Conflict, message);
     } else if service.on_members.is_some() {
         let message = "does not work with backends = \"members\", where each member checks only its own server: write \
             primary_only and active = \"one\" instead, or list the servers in [[service.backend]]";
-        section.fail(line, KEY, Kind::Conflict, message);
+        section.fail(line, key, Kind::Conflict, message);
     } else if service.health.is_none() {
         // The backends' own checks are not enough: one that is added later may have none, and would always be healthy.
         let message =
             "only a check of every backend can tell which server is the primary: add [service.health]";
-        section.fail(line, KEY, Kind::Conflict, message);
+        section.fail(line, key, Kind::Conflict, message);
     }
     if service.all_down == AllDown::Use {
-        let message = "while no server is the primary, clients reach the replicas: set all_down = \"refuse\"";
-        section.warn(line, KEY, message);
+        let message = "while no server is the primary, clients reach the replicas: remove all_down = \"use\"";
+        section.warn(line, key, message);
     }
     let ignores_roles =
         |kind| matches!(kind, &HealthKind::Tcp | &HealthKind::Mysql { .. } | &HealthKind::Postgres { .. });
     if service.health.as_ref().is_some_and(|check| ignores_roles(&check.kind)) {
         let message = "this check cannot tell a primary from a replica, so new connections wait while two servers accept it: \
             use a check that only the primary passes";
-        section.warn(line, KEY, message);
+        section.warn(line, key, message);
     }
 }
 

@@ -8,6 +8,7 @@ use crate::host::checks::HostChecks;
 use crate::model::definition::CheckProtocol::{
     self, Dns, Grpc, Http, Https, Mysql, Postgres, Script, Tcp, Udp,
 };
+use crate::model::one_writer::Origin;
 use crate::model::server_name::server_name;
 use crate::model::service_spec::defaults;
 use crate::read::service_fields::Parent;
@@ -18,8 +19,8 @@ use crate::syntax::keywords::keyword;
 use crate::syntax::toml_reader::{At, Section};
 use crate::syntax::values::{self, Read};
 use crate::{
-    CheckTarget, DnsQuery, Exchange, ExpectedReply, ExpectedResponse, HealthKind, HealthSpec, HttpMethod,
-    Payload, Protocol, duration_text,
+    CheckOrigins, CheckTarget, DnsQuery, Exchange, ExpectedReply, ExpectedResponse, HealthKind, HealthSpec,
+    HttpMethod, Payload, Protocol, duration_text,
 };
 
 const KINDS: &[(&str, CheckProtocol)] = &[
@@ -92,6 +93,10 @@ pub(crate) fn read(
         kind: kinds.into_iter().flatten().next().unwrap_or(HealthKind::Tcp),
         target: target.map_or(default_target, |at| at.value),
         port,
+        origins: CheckOrigins {
+            timeout: Origin::of(section.skip("timeout")),
+            connect_timeout: Origin::of(section.skip("connect_timeout")),
+        },
         ..HealthSpec::blank()
     }
     .with_plain_settings(&mut section);
@@ -106,7 +111,25 @@ fn check_conflicts(section: &mut Section<'_, '_>, health: &HealthSpec) {
         let message =
             "this check opens no TCP connection: remove the field, and limit the whole check with timeout";
         section.conflict("connect_timeout", message);
-    } else if health.connect_timeout > health.timeout && !section.is_invalid("timeout") {
+    } else if section.skip("timeout").is_some() && !section.is_invalid("timeout") {
+        check_connect_timeout(section, health);
+    }
+}
+
+/// Checks `connect_timeout` against a `timeout` that the check omits. That default is known only once the whole service is
+/// read. `outer` is the section of the service or the backend.
+pub(crate) fn check_default_timeout(outer: &mut Section<'_, '_>, health: &HealthSpec) {
+    if health.connect_timeout > health.timeout
+        && health.kind.protocol() == Some(Protocol::Tcp)
+        && let Some(mut section) = outer.section("health")
+        && section.skip("timeout").is_none()
+    {
+        check_connect_timeout(&mut section, health);
+    }
+}
+
+fn check_connect_timeout(section: &mut Section<'_, '_>, health: &HealthSpec) {
+    if health.connect_timeout > health.timeout {
         let message = format!(
             "exceeds timeout, which is {} and includes connecting: lower this field, or raise timeout",
             duration_text(health.timeout)

@@ -29,14 +29,17 @@ pub(crate) fn read(section: &mut Section<'_, '_>) -> Option<OnMembers> {
         )),
     });
     let defaults = OnMembers::default();
+    let active = section.keyword("active");
     let settings = OnMembers {
-        active: section.keyword("active"),
+        active,
         priority: section.take("priority", priority).map_or(defaults.priority, |at| at.value),
         preempt: section.boolean("preempt", defaults.preempt),
         group: section.take("group", values::name).map(|at| at.value),
         takeover_delay: section
-            .duration("takeover_delay", Duration::ZERO..=30 * MINUTE, Duration::ZERO)
-            .value,
+            .take("takeover_delay", |value| values::duration(value, Duration::ZERO..=30 * MINUTE))
+            .map(|at| at.value)
+            // Only with one active member can the default be another value.
+            .filter(|delay| active == Active::One || !delay.is_zero()),
     };
     if section.skip("backends").is_none() {
         for key in ["active", "priority", "preempt", "group", "takeover_delay"] {
@@ -95,15 +98,14 @@ pub(crate) fn check(section: &mut Section<'_, '_>, service: &ServiceSpec) {
         ),
         (
             "on_move",
-            service.resets_on_move()
-                && service.on_members.as_ref().is_some_and(|own| own.active == Active::All),
+            service.resets_on_move() && service.has_all_members_active() && !service.has_one_writer(),
             "all servers are active, so connections never move: add active = \"one\", or remove the field",
         ),
         ("backend", !service.backends.is_empty(), TAKES_NO_BACKENDS),
         (
             "health",
-            service.has_manual_recovery(),
-            "on_recovery = \"manual\" does not apply to members: write active = \"one\" and preempt = false, so that a \
+            service.drains_failed_backends(),
+            "on_recovery does not apply to members: write active = \"one\" and preempt = false, so that a \
              server that returns stays on standby",
         ),
     ];
@@ -126,7 +128,10 @@ pub(crate) fn check_across(root: &Section<'_, '_>, services: &[ServiceSpec], lin
                 ("group", own.group != other.group),
                 ("priority", own.priority != other.priority),
                 ("preempt", own.preempt != other.preempt),
-                ("takeover_delay", own.takeover_delay != other.takeover_delay),
+                (
+                    "takeover_delay",
+                    own.takeover_delay.unwrap_or_default() != other.takeover_delay.unwrap_or_default(),
+                ),
             ];
             fields.into_iter().find(|(_, differs)| *differs).map(|(field, _)| (shared, name, field))
         });

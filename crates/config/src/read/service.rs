@@ -14,10 +14,11 @@ use crate::syntax::{keepalived_terms, port_range};
 
 use crate::error::ConfigErrorKind as Kind;
 use crate::host::checks::HostChecks;
+use crate::model::one_writer::Origin;
 use crate::read::service_fields::{DSR_METHODS, INVALID_PORTS, Parent};
 use crate::syntax::toml_reader::{At, Section};
 use crate::syntax::values::{self, INVALID_ADDRESS};
-use crate::{AllDown, BackendSpec, MAX_SERVICES, Protocol, ServiceSpec, method_name};
+use crate::{AllDown, BackendSpec, MAX_SERVICES, Protocol, ServiceOrigins, ServiceSpec, method_name};
 
 /// Reads the `[[service]]` sections of a document, and checks them against each other.
 pub(crate) fn services(root: &mut Section<'_, '_>, host: &HostChecks<'_>) -> Vec<ServiceSpec> {
@@ -93,12 +94,24 @@ pub(crate) fn service(
         denied_sources: client_settings::denied_sources(section, address),
         bgp: super::bgp::subsection(section),
         on_members,
+        origins: ServiceOrigins {
+            all_down: Origin::of(section.skip("all_down")),
+            spares: Origin::of(section.skip("spares")),
+            on_move: Origin::of(section.skip("on_move")),
+            single_primary: Origin::of(section.skip("single_primary")),
+        },
         ..ServiceSpec::blank()
     }
     .with_plain_settings(section);
     check_conflicts(section, &service, method);
-    database_check::check_single_primary(section, &service);
     service.role = database_check::role(section, &service);
+    // Version 0.9 rejects this value here, so it counts as the default, which records omit.
+    if service.has_all_members_active() && service.has_one_writer() && service.resets_on_move() {
+        service.origins.on_move = Origin::General;
+    }
+    service.apply_writer_defaults();
+    check_default_timeouts(section, &service);
+    database_check::check_single_primary(section, &service);
     super::balance::check(section, &service);
     let source = super::source_prefix::read(section, &service, host);
     service.source = source.one;
@@ -113,7 +126,8 @@ pub(crate) fn service(
     if service.on_members.is_some() && method.is_some() {
         on_members::check(section, &service);
     }
-    if service.all_down != AllDown::Use
+    let default = if service.has_one_writer() { AllDown::Refuse } else { AllDown::Use };
+    if ![AllDown::Use, default].contains(&service.all_down)
         && service.checks().next().is_none()
         && let Some(line) = section.skip("all_down")
     {
@@ -121,6 +135,21 @@ pub(crate) fn service(
         section.warn(line, "all_down", message);
     }
     service
+}
+
+/// See [`health_check::check_default_timeout`].
+fn check_default_timeouts(section: &mut Section<'_, '_>, service: &ServiceSpec) {
+    if service.checks().all(|check| check.connect_timeout <= check.timeout) {
+        return;
+    }
+    if let Some(check) = &service.health {
+        health_check::check_default_timeout(section, check);
+    }
+    for (backend, mut section) in service.backends.iter().zip(section.sections("backend")) {
+        if let Some(check) = &backend.health {
+            health_check::check_default_timeout(&mut section, check);
+        }
+    }
 }
 
 /// Rejects settings that do not apply to the service. `method` is `None` if that field is invalid.

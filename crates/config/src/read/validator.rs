@@ -10,7 +10,7 @@ use crate::host::checks::HostChecks;
 use crate::read::from_toml::SCHEMA;
 use crate::read::service_fields::Parent;
 use crate::read::service_rules::{self, Identities, Lines};
-use crate::read::{on_members, service};
+use crate::read::{health_check, on_members, service};
 use crate::syntax::document;
 use crate::syntax::format::{DocumentFormat, TopLevel};
 use crate::syntax::toml_reader::{At, Section, Source};
@@ -103,8 +103,14 @@ impl Validator<'_> {
                 Some(port) => identifier(&mut section, "port", port.get_ref(), values::port),
                 None => section.take("port", values::port),
             };
-            let backend =
+            let mut backend =
                 service::backend(&mut section, address.as_ref(), port, &parent(service), &self.host());
+            if let Some(check) = &mut backend.health {
+                if service.has_one_writer() {
+                    check.apply_writer_defaults();
+                }
+                health_check::check_default_timeout(&mut section, check);
+            }
             section.finish();
             backend
         })

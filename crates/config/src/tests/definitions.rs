@@ -147,11 +147,21 @@ fn assert_refused<T: std::fmt::Debug>(result: Result<T, Vec<ConfigError>>, start
 fn definitions_round_trip_in_both_formats() {
     let unusual = Validator::default().services(UNUSUAL, Toml).unwrap().value;
     for services in [good(EXAMPLE).services, unusual, Vec::new()] {
-        for define in [ServiceSpec::definition, ServiceSpec::effective_definition] {
+        let effective: fn(&ServiceSpec) -> crate::ServiceDefinition =
+            |service| service.effective_definition(&[]);
+        for (define, is_canonical) in
+            [(ServiceSpec::definition as fn(&ServiceSpec) -> _, true), (effective, false)]
+        {
             let document = ServiceDefinitions { service: services.iter().map(define).collect() };
             let json = serde_json::to_string(&document).unwrap();
-            assert_eq!(from_json(&json).unwrap(), services);
-            assert_eq!(Validator::default().services(&document.to_toml(), Toml).unwrap().value, services);
+            let of_toml = Validator::default().services(&document.to_toml(), Toml).unwrap().value;
+            assert_eq!(from_json(&json).unwrap(), of_toml);
+            // Once the defaults for one writer are spelled out, they also apply beside the previous release.
+            for (read, service) in of_toml.iter().zip(&services) {
+                assert_eq!(effective(read), effective(service));
+                assert!(read == service || !is_canonical && service.has_one_writer(), "{}", service.name);
+            }
+            assert_eq!(of_toml.len(), services.len());
             assert_eq!(serde_json::from_str::<ServiceDefinitions>(&json).unwrap(), document);
         }
     }

@@ -152,7 +152,7 @@ fn script_is_accepted_only_from_the_file() {
             service.check_key(&service.backends[0]).unwrap().kind,
             HealthKind::Script { command, run_as: None }
         );
-        let exported = ServiceDefinitions { service: vec![service.effective_definition()] }.to_toml();
+        let exported = ServiceDefinitions { service: vec![service.effective_definition(&[])] }.to_toml();
         let (head, _) = SMALL.split_once("[[service]]").unwrap();
         assert_eq!(good(&format!("{head}{exported}")).services[0], service);
         refusals.push(validator.services(&exported, Toml).unwrap_err());
@@ -306,7 +306,7 @@ fn send_file_is_read_only_for_the_configuration_file_and_never_shown() {
     let service = parse("request").unwrap().services.remove(0);
     let HealthKind::TcpExchange(exchange) = &service.health.as_ref().unwrap().kind else { panic!("TCP") };
     assert_eq!(exchange.request(), b"AUTH hunter2\r\n");
-    let exported = json!(service.effective_definition()).to_string();
+    let exported = json!(service.effective_definition(&[])).to_string();
     let shown = format!("{exported} {service:?}");
     assert!(!shown.contains("hunter2") && !shown.contains("104, 117"), "{shown}");
 

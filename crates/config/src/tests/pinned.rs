@@ -53,8 +53,12 @@ fn results(case: &str) -> Vec<String> {
     };
     let services = std::slice::from_ref(&service);
     let mut results = vec![
-        serde_json::to_string(&service.definition()).unwrap(),
-        format!("digest {:016x}", backends_digest(services)),
+        serde_json::to_string(&service.stored_definition()).unwrap(),
+        // Members compare this digest with those of the previous release.
+        format!(
+            "digest {:016x}",
+            backends_digest(&[service.as_in_previous_release().unwrap_or_else(|| service.clone())])
+        ),
     ];
     results.extend(unsupported_setting(services, [(2, [10, 0, 0, 2].into(), "0.9.0")].into_iter()));
     results.extend(warnings.iter().map(|warning| format!("{warning:#}")));

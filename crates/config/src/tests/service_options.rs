@@ -103,7 +103,7 @@ fn check_of_several_ports_needs_a_port_unless_it_is_a_script() {
         }
         assert_eq!(service(&with("kind = \"tcp\", port = 21")).health.unwrap().port, 21);
         let script = service(&with("kind = \"script\", command = [\"/bin/true\"]"));
-        let shown = ServiceDefinitions { service: vec![script.effective_definition()] }.to_toml();
+        let shown = ServiceDefinitions { service: vec![script.effective_definition(&[])] }.to_toml();
         assert_eq!(good(&(file(&[]) + &shown)).services, [script]);
     }
 }
@@ -298,7 +298,7 @@ fn single_primary_implies_primary_only() {
 fn single_primary_warns_of_failing_open_and_of_a_check_without_roles() {
     for (all_down, kind, expected) in [
         ("refuse", "http", None),
-        ("use", "http", Some("set all_down")),
+        ("use", "http", Some("remove all_down")),
         ("refuse", "tcp", Some("cannot tell a primary")),
         ("refuse", "postgres", Some("cannot tell a primary")),
     ] {
@@ -346,7 +346,8 @@ fn members_must_agree_on_single_primary() {
         let config = good(&file(&[&format!("{line}\nhealth = {{ kind = \"tcp\" }}")]));
         config.cluster_digests().backends
     };
-    assert_ne!(digest("single_primary = true"), digest("primary_only = true"));
+    assert_ne!(digest("single_primary = false\nprimary_only = true"), digest("primary_only = true"));
+    assert_eq!(digest("single_primary = true"), digest("primary_only = true"));
     assert_eq!(digest("single_primary = false"), digest(""));
 }
 
@@ -397,7 +398,8 @@ fn digests_without_new_settings_are_those_of_the_last_release() {
     assert_eq!(digests(SMALL), 0x255f_98f8_1370_850b);
     // No release has had the role or a check's timeout in its digests.
     let role = "primary_only = true\nhealth = { kind = \"http\", timeout = \"5s\" }\n[[service.backend]]";
-    assert_eq!(digests(&SMALL.replace("[[service.backend]]", role)), digests(SMALL));
+    let with_role = good(&SMALL.replace("[[service.backend]]", role)).services[0].as_in_previous_release();
+    assert_eq!(crate::backends_digest(with_role.as_slice()), digests(SMALL));
     assert_eq!(
         digests(&SMALL.replace("192.0.2.1", "2001:db8::1").replace("ipip", "gue")),
         0x1abf_cafb_015e_9b3a

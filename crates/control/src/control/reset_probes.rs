@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use phalanx_flow::{BackendId, FlowKey, FlowState, Record};
 use phalanx_forwarder::ServiceKey;
 
+use super::orphaned_sessions::OrphanedSessions;
 use super::pick_lists::owner;
 use super::scans::{Action, Context, Scan, Step};
 
@@ -53,6 +54,7 @@ pub(super) struct ResetProbes {
     probed: VecDeque<Probed>,
     /// The time up to which the budget is spent.
     spent_until: Option<Instant>,
+    pub(super) orphans: OrphanedSessions,
     pub(super) counters: ProbeCounters,
 }
 
@@ -118,6 +120,7 @@ impl Scan for ResetProbes {
     }
 
     fn handle_slice(&mut self, context: &mut Context<'_>, records: &[Record]) {
+        self.orphans.handle_slice(context, records);
         if let Some(found) = &mut self.found {
             found.extend(records.iter().filter(|record| awaits_reset(context, record)));
         }
@@ -137,6 +140,7 @@ impl Scan for ResetProbes {
     /// Sends the probes that are due, as far as the budget allows.
     fn end_turn(&mut self, context: &mut Context<'_>) {
         let now = context.now;
+        self.orphans.probe(context);
         // Unused budget accumulates for at most one burst.
         let earliest = now.checked_sub(PACE * BURST).unwrap_or(now);
         let mut spent_until = self.spent_until.map_or(earliest, |until| until.max(earliest));
@@ -151,6 +155,7 @@ impl Scan for ResetProbes {
 
     fn is_urgent(&self, now: Instant) -> bool {
         self.is_search_due
+            || self.orphans.is_due()
             || self.found.is_some()
             || !self.waiting.is_empty()
             || self.probed.front().is_some_and(|first| first.next <= now)

@@ -80,6 +80,8 @@ pub struct FailedBackends {
     pub unpinned: Vec<BackendId>,
     /// Those with source NAT that are drained or have weight 0. Their half-closed and dormant connections get probes.
     pub drained: Vec<BackendId>,
+    /// The unhealthy servers with source NAT that do not reply, and whose orphaned sessions are reset when they do again.
+    pub unreachable: Vec<BackendId>,
 }
 
 impl FailedBackends {

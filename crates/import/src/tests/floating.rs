@@ -45,7 +45,7 @@ fn address_becomes_tcp_and_udp_on_one_member_at_a_time() {
         active: Active::One,
         priority: Priority::Own(150),
         preempt: false,
-        takeover_delay,
+        takeover_delay: Some(takeover_delay),
         ..OnMembers::default()
     };
     assert_eq!(settings(&imported), [expected.clone(), expected]);
@@ -172,7 +172,7 @@ fn standby_waits_as_long_as_keepaliveds() {
     ] {
         let imported = accepted(instance(lines));
         assert_eq!(
-            settings(imported.is_silent_on("advert_int"))[0].takeover_delay,
+            settings(imported.is_silent_on("advert_int"))[0].takeover_delay.unwrap(),
             Duration::from_millis(milliseconds)
         );
     }

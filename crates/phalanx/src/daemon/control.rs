@@ -361,6 +361,7 @@ impl ControlDriver {
                     self.with_verdicts(Instant::now(), |verdicts, context| {
                         verdicts.handle_pause(context, late)
                     });
+                    self.membership.command(Command::PauseHandled(late));
                 }
                 self.handle_member_event(event);
                 self.read_lost_members();

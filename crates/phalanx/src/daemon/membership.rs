@@ -24,6 +24,7 @@ use phalanx_membership::{
     Config, Counters, Digest, Directory, DirectoryEvent, Echoes, Event, KeyRing, MemberState, Membership,
     Metadata, PushPullError, Refusal, SharedSettings, Sign, View, Warning,
 };
+use phalanx_verdicts::LONG_PAUSE;
 use tokio::sync::{mpsc, oneshot};
 
 use super::clock_steps::Step;
@@ -73,6 +74,8 @@ pub enum Command {
     BeginLeave,
     /// Reports that flow table memory is reserved for transferred records. See [`Membership::report_table_reserved`].
     Preallocated,
+    /// The packet path uses no server that may have been replaced during a pause of this length.
+    PauseHandled(Duration),
     /// See [`Membership::set_awaits_health_checks`].
     AwaitsHealthChecks(bool),
     /// See [`Membership::set_keeps_lease_in_pair`].
@@ -192,6 +195,7 @@ impl MembershipDriver {
             resumed_at: None,
             compatibility: CompatibilityMonitor::new(local, problems),
             alive: true,
+            unhandled_pauses: 0,
             cookie,
             path_test: None,
         };
@@ -266,6 +270,8 @@ struct Worker {
     /// The end of the latest pause that was long enough to make the forwarder seem dead.
     resumed_at: Option<Instant>,
     alive: bool,
+    /// The long pauses that the control task has yet to handle. A busy host may run this thread long before that task.
+    unhandled_pauses: u32,
     /// The cookie with which this member sends hand-offs.
     cookie: u64,
     path_test: Option<PathTest>,
@@ -369,6 +375,7 @@ impl Worker {
                 }
             }
             Command::BeginLeave => self.membership.begin_leave(now),
+            Command::PauseHandled(late) => self.unhandled_pauses -= u32::from(late >= LONG_PAUSE),
             Command::Preallocated => self.membership.report_table_reserved(now),
             Command::AwaitsHealthChecks(awaits) => self.membership.set_awaits_health_checks(now, awaits),
             Command::KeepsLeaseInPair(keeps) => self.membership.set_keeps_lease_in_pair(keeps),
@@ -485,6 +492,7 @@ impl Worker {
         let left = self
             .membership
             .lease_valid_until()
+            .filter(|_| self.unhandled_pauses == 0)
             .map(|until| until.saturating_duration_since(Instant::now()))
             .unwrap_or_default();
         self.lease.renew(left);
@@ -566,6 +574,7 @@ impl Worker {
                 Event::Stalled { late } => {
                     tracing::warn!(?late, "process was paused for longer than its lease");
                     self.forwarder.discard_backlog();
+                    self.unhandled_pauses += u32::from(late >= LONG_PAUSE);
                     self.emit(MembershipEvent::Event(Event::Stalled { late }));
                 }
                 event => self.emit(MembershipEvent::Event(event)),

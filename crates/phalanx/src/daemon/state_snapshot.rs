@@ -158,6 +158,11 @@ impl Status {
         super::policy::backends::ejection::is_ejected(Instant::now(), service, backend, &self.overrides)
     }
 
+    /// Returns true if `on_recovery = "stay"` keeps the backend drained.
+    pub(super) fn is_on_standby(&self, service: &ServiceSpec, backend: &BackendSpec) -> bool {
+        super::policy::actions::has_standby_drain(Instant::now(), service, backend, &self.overrides)
+    }
+
     /// The owner and the backups of a record's flow.
     pub(super) fn holders(&self, record: &Record) -> Holders {
         self.table.holders(self.table.row_of(&record.key, record.created_at))

@@ -1,7 +1,7 @@
 //! Validates an operator's undrain, and turns it into overrides.
 
 use phalanx_admin::{Done, Order, Refusal};
-use phalanx_config::counted;
+use phalanx_config::{OnRecovery, counted};
 use phalanx_control::overrides::{Cause, OverrideRequest, OverrideValue, ReplacedWeight, Subject, operator};
 use phalanx_findings::named;
 use phalanx_flow::MemberId;
@@ -66,6 +66,10 @@ impl Actions<'_> {
                     id = named(id)
                 )));
             }
+            if self.stays_on_standby(subject) {
+                results.push(standby_note(&name));
+                continue;
+            }
             let file = file.map(|file| format!(" ({file} on this member)")).unwrap_or_default();
             results.push(match overrides.get(now, subject).and_then(|set| set.weight(now)) {
                 Some(weight) if order.keep_weight => {
@@ -92,17 +96,24 @@ impl Actions<'_> {
     fn warn_of_return(&self, subject: &Subject) -> Option<String> {
         let Subject::Backend(key, backend) = subject else { return None };
         let overrides = self.exchange.overrides();
-        overrides.get(self.now, subject).filter(|set| set.cause() == Some(Cause::Failure))?;
+        overrides
+            .get(self.now, subject)
+            .filter(|set| set.cause() == Some(Cause::Failure) && !self.stays_on_standby(subject))?;
         let service = self.services.iter().find(|service| service.key() == *key)?;
         let spec = service.backends.iter().find(|one| one.key() == *backend)?;
         self.health.is_unhealthy(*key, service.backend_id(spec)).then(|| {
             format!(
-                "{} is still unhealthy, and takes new connections as soon as it passes its check, while open ones stay on its \
-                 substitute; if that would make a second writer, run `phalanx drain {} {backend}`",
+                "{} is still unhealthy, and takes new connections as soon as it passes its check; if that would make a second \
+                 writer, or lose its substitute's writes, run `phalanx drain {} {backend}`",
                 overrides.describe(subject),
                 service.name
             )
         })
+    }
+
+    /// Returns true if an undrain of `subject` must move no writes back.
+    fn stays_on_standby(&self, subject: &Subject) -> bool {
+        self.recovery_of_former_writer(subject) == Some(OnRecovery::Stay)
     }
 
     /// Returns the member whose own server `subject` is, if that member is drained.
@@ -130,7 +141,9 @@ impl Actions<'_> {
                 warnings.push(self.warn_of_kept_drain(&subject, kept));
                 continue;
             }
-            if let Some(weight) = set.weight(self.now) {
+            if self.stays_on_standby(&subject) {
+                warnings.push(standby_note(&overrides.describe(&subject)));
+            } else if let Some(weight) = set.weight(self.now) {
                 let name = overrides.describe(&subject);
                 if order.keep_weight {
                     weights.push(format!("{name} has {}", describe(&weight)));
@@ -158,6 +171,16 @@ impl Actions<'_> {
     /// With `keep_weight`, the request restores the weight that the drain has replaced. There is none if the override
     /// is only a weight.
     fn undrain_request(&self, order: &Order, subject: Subject) -> Option<OverrideRequest> {
+        if self.stays_on_standby(&subject) {
+            let author = Cause::Failure.author().to_owned();
+            return Some(OverrideRequest {
+                subject,
+                value: OverrideValue::Drain,
+                author,
+                lasts: None,
+                deadline: None,
+            });
+        }
         if let Some(set) = self.exchange.overrides().get(self.now, &subject).filter(|_| order.keep_weight)
             && let Some(weight) = set.weight(self.now)
         {
@@ -170,4 +193,10 @@ impl Actions<'_> {
 
 fn describe(ReplacedWeight { weight, author, .. }: &ReplacedWeight) -> String {
     format!("weight {weight} (set by {author})")
+}
+
+fn standby_note(name: &str) -> String {
+    format!(
+        "{name} is on standby, because on_recovery is \"stay\"; it takes the writes when the writer fails or is drained"
+    )
 }

@@ -404,3 +404,21 @@ fn kubernetes_service_cannot_be_edited_and_its_displacement_is_reported() {
     assert!(warnings("\"8000-9000\"").contains("from Kubernetes service default.web.8443"));
     assert_eq!(warnings("8444"), "");
 }
+
+#[test]
+fn service_that_gains_a_spare_stores_the_defaults_for_one_writer() {
+    let mut member = Member::new(1);
+    let document = Document { text: "spare = true".to_owned(), format: DocumentFormat::Toml };
+    member.commit(Edit::PutBackend { service: "mail".to_owned(), backend: "10.0.2.22".to_owned(), document });
+    let service = member.0.find("mail").unwrap();
+    let records = definition(service);
+    for setting in [r#""all_down":"refuse""#, r#""spares":"first""#, r#""on_move":"reset""#] {
+        assert!(records.settings.contains(setting), "{}", records.settings);
+    }
+    assert!(service.as_in_previous_release().unwrap().resets_on_move());
+
+    // Version 0.9 has written the same service without them.
+    let settings = r#"{"name":"mail","address":"192.0.2.2","port":25,"method":"ipip"}"#.to_owned();
+    let older = parse("", &phalanx_catalog::Definition { settings, ..records }).0.unwrap();
+    assert!(older.resets_on_move() && !older.as_in_previous_release().unwrap().resets_on_move());
+}

@@ -167,7 +167,13 @@ fn services_of_0_8_are_stored_and_exported_as_by_that_release() {
     assert_eq!(exported, include_str!("../../tests/fixtures/release-0.8/services.toml"));
     for service in applied.services.iter() {
         let stored = applied.catalog.service(&crate::applied::identity(service)).unwrap();
-        assert_eq!(Some(crate::applied::definition(service)), stored.definition());
+        let mut records = crate::applied::definition(service);
+        if service.has_one_writer() {
+            // The next edit also spells out the defaults for one writer.
+            let settings = phalanx_config::ServiceDefinition { backend: Vec::new(), ..service.definition() };
+            records.settings = serde_json::to_string(&settings).unwrap();
+        }
+        assert_eq!(Some(records), stored.definition());
     }
 }
 

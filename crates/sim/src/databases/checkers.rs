@@ -2,29 +2,35 @@
 //!
 //! | checker | invariant |
 //! |---|---|
-//! | `one-writer` | No two servers take connections as the writer for longer than the checks need, unless a critical problem says so. |
-//! | `unharmed` | A server that works in its role, and that some member reaches, loses no connection and is not drained. |
+//! | `one-writer` | No two servers have connections, except while resets are under way or both sides of a partition serve. No client reaches a replica, and no write returns to a server that must stay back. |
+//! | `unharmed` | A server that works in its role, and that some member reaches, is not drained, and loses its connections only to a rightful successor. So does one that stalls. |
+//! | `no-hang` | No connection stays on a replica, or on a server that has failed for over a minute. |
+//! | `serves` | While the members are undisturbed and a server may take the writes, clients reach one. |
 //! | `stays` | No member steps aside unless its own path is at fault. |
 //! | `recovers` | Once the faults have ended, the service returns by itself. Only a server that was really replaced stays drained. |
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use phalanx_config::OnRecovery;
 use phalanx_control::overrides::{Cause, Override, Subject, Version};
 use phalanx_flow::MemberId;
 use phalanx_verdicts::Finding;
 
 use super::clients::{Attempt, Connection};
 use super::member::index_of;
-use super::scenario::{Database, Scenario};
+use super::scenario::{Change, Database, Scenario, Scope};
 use super::{Planted, World};
 use crate::checks::Violation;
 
 /// The time that the members have, beyond their checks, to exchange votes and to build their tables.
 const SLACK: Duration = Duration::from_secs(3);
 
-/// `several_primaries` is reported after this time.
-const SEVERAL_PRIMARIES_AFTER: Duration = Duration::from_secs(5);
+/// The members have noticed a peer's failure or return within this time, and have stopped waiting for its votes.
+const MEMBERSHIP_TIME: Duration = Duration::from_secs(7);
+
+/// A server without a successor keeps its connections for this long.
+const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 
 /// The result of one run.
 #[derive(Debug, Default)]
@@ -47,6 +53,8 @@ pub struct Report {
     pub served: u64,
     /// When the last of the others was made.
     pub last_failure_at: Duration,
+    /// The connections that members have reset.
+    pub resets: u64,
     /// What has happened, if that was asked for.
     pub log: Vec<(Duration, String)>,
 }
@@ -59,8 +67,16 @@ pub(super) struct Checkers {
     members: Vec<MemberHistory>,
     /// The automatic drains that any member has set.
     drains: BTreeSet<Version>,
-    /// Since when several servers have taken writes, in a database with roles.
-    several_primaries_since: Option<Duration>,
+    /// Since when several servers have had connections.
+    overlaps_since: Option<Duration>,
+    /// When a member last failed or returned, or the members' messages were last lost.
+    disturbed_at: Duration,
+    /// When a router or a link between sites was last down.
+    partitioned_at: Option<Duration>,
+    /// When an operator last allowed the writes to move back.
+    vouched_at: Option<Duration>,
+    /// Since when no client has got a connection although it should have.
+    unserved_since: Option<Duration>,
     /// A second writer that no member has reported yet.
     unreported: Option<Violation>,
     /// When a member last reported a second writer.
@@ -73,7 +89,17 @@ struct ServerHistory {
     sound_since: Option<Duration>,
     /// When it last took writes.
     wrote_at: Duration,
-    /// When it first took a connection. In a database with roles, that is since another server also became a primary.
+    /// When it was last sound.
+    sound_at: Option<Duration>,
+    /// When it last passed the checks of all members that run.
+    passed_at: Duration,
+    /// When it last responded without taking writes.
+    replica_at: Option<Duration>,
+    /// Since when it has done so.
+    replica_since: Option<Duration>,
+    /// When a member last had it drained, for any reason.
+    out_at: Option<Duration>,
+    /// When it first took a connection, unless the writes may have moved back since.
     first_used_at: Option<Duration>,
     /// Since when a member has had it drained.
     drained_since: Option<Duration>,
@@ -111,7 +137,11 @@ impl Checkers {
             outages: vec![vec![Outage::default(); servers]; scenario.members()],
             members: vec![MemberHistory::default(); scenario.members()],
             drains: BTreeSet::new(),
-            several_primaries_since: None,
+            overlaps_since: None,
+            disturbed_at: Duration::ZERO,
+            partitioned_at: None,
+            vouched_at: None,
+            unserved_since: None,
             unreported: None,
             reported_at: None,
         }
@@ -127,10 +157,32 @@ impl World<'_> {
     pub(super) fn sample(&mut self) {
         let now = self.now;
         let servers = 0..self.truth.servers.len();
-        for server in servers.clone() {
+        for server in servers {
             let is_sound = self.witnesses(server).next().is_some();
             let is_drained = (0..self.machines.len()).any(|member| self.drains(member, server));
+            let is_out = is_drained || self.is_drained_by_operator(server);
+            let mut running = (0..self.machines.len()).filter(|member| self.machines[*member].runs());
+            let passes = running.all(|member| self.truth.passes_for(member, server));
+            let truth = &self.truth.servers[server];
+            let is_replica = truth.runs && !truth.is_frozen && !self.truth.takes_writes(server);
             let history = &mut self.checkers.servers[server];
+            history.sound_at = if is_sound { Some(now) } else { history.sound_at };
+            history.out_at = if is_out { Some(now) } else { history.out_at };
+            history.replica_at = if is_replica { Some(now) } else { history.replica_at };
+            history.replica_since = is_replica.then(|| history.replica_since.unwrap_or(now));
+            if passes {
+                history.passed_at = now;
+            }
+            // With `stay`, the writes move on from a server that fails or is drained.
+            if self.scenario.on_recovery == OnRecovery::Stay
+                && (is_out || !passes)
+                && !self.truth.is_partitioned()
+            {
+                history.first_used_at = None;
+            }
+            if self.checkers.vouched_at.is_some_and(|at| now <= at + SLACK) {
+                history.first_used_at = None;
+            }
             history.sound_since = is_sound.then(|| history.sound_since.unwrap_or(now));
             history.drained_since = is_drained.then(|| history.drained_since.unwrap_or(now));
             if self.truth.takes_writes(server) {
@@ -140,14 +192,13 @@ impl World<'_> {
         for member in 0..self.machines.len() {
             self.sample_member(member);
         }
-        if self.scenario.database != Database::Spares {
-            let has_several = servers.filter(|server| self.truth.takes_writes(*server)).count() > 1;
-            self.checkers.several_primaries_since =
-                has_several.then(|| self.checkers.several_primaries_since.unwrap_or(now));
-            if !has_several {
-                self.checkers.servers.iter_mut().for_each(|history| history.first_used_at = None);
-            }
+        if self.truth.loss > 0.0 {
+            self.checkers.disturbed_at = now;
         }
+        if self.truth.is_partitioned() {
+            self.checkers.partitioned_at = Some(now);
+        }
+        self.check_connections();
         let processes = self.machines.iter().filter_map(|machine| machine.process.as_ref());
         let findings: Vec<Finding> =
             processes.flat_map(|process| process.verdicts.findings(self.clock())).collect();
@@ -157,6 +208,108 @@ impl World<'_> {
             self.checkers.reported_at = Some(now);
             self.checkers.report.has_reported_writers = true;
             self.checkers.unreported = None;
+        }
+    }
+
+    pub(super) fn observe_change(&mut self, change: &Change) {
+        match *change {
+            Change::Power(host, _) | Change::Link(host, _) if host < self.machines.len() => {
+                self.checkers.disturbed_at = self.checkers.disturbed_at.max(self.now);
+            }
+            Change::Pause(_, length) => self.checkers.disturbed_at = self.now + length,
+            // With manual recovery, the operator vouches for the data of a server that is undrained by name.
+            Change::Undrain(_, Scope::Backend) if self.scenario.on_recovery == OnRecovery::Manual => {
+                self.checkers.vouched_at = Some(self.now);
+            }
+            _ => {}
+        }
+    }
+
+    /// Checks the open connections.
+    fn check_connections(&mut self) {
+        let now = self.now;
+        // Only a member that reaches a connection's client can reset it.
+        let reaches_clients = |site: usize| {
+            (0..self.machines.len()).any(|member| {
+                self.truth.hosts[member].site == site
+                    && self.machines[member].active().is_some()
+                    && self.truth.reaches_router(member)
+            })
+        };
+        if !(0..self.scenario.serving_sites).all(reaches_clients) {
+            self.checkers.disturbed_at = self.checkers.disturbed_at.max(now);
+        }
+        let used: BTreeSet<usize> = self
+            .connections
+            .iter()
+            .map(|open| open.server)
+            .filter(|server| self.truth.servers[*server].runs)
+            .collect();
+        self.checkers.overlaps_since = (used.len() > 1).then(|| self.checkers.overlaps_since.unwrap_or(now));
+        let calm_since = self.calm_since();
+        let has_lasted = |since: Duration, limit| now > since.max(calm_since) + limit;
+        // A member resets a failed writer once its own checks have found the successor too.
+        let timers = self.scenario.timers;
+        let is_one_failing = used.iter().any(|server| !self.has_long_been_sound(*server));
+        let limit = if is_one_failing { timers.first_result() + SLACK } else { SLACK };
+        if self.checkers.overlaps_since.is_some_and(|since| has_lasted(since, limit)) {
+            self.checkers.report.has_two_writers = true;
+            let names: Vec<String> = used.iter().map(|server| format!("s{}", server + 1)).collect();
+            self.violate("one-writer", format!("{} have connections", names.join(" and ")));
+        }
+        for server in used {
+            let history = &self.checkers.servers[server];
+            let limit = timers.detection() + SLACK;
+            let is_checked = (0..self.machines.len())
+                .all(|member| !self.is_recent(self.checkers.members[member].own_fault_at));
+            if is_checked
+                && history.replica_since.is_some_and(|since| has_lasted(since, limit))
+                && self.is_reached(server)
+            {
+                self.violate("no-hang", format!("s{}, a replica, keeps its connections", server + 1));
+            } else if history.sound_at.is_some_and(|at| has_lasted(at, ABANDONED_AFTER + limit)) {
+                self.violate(
+                    "no-hang",
+                    format!("s{} keeps its connections long after its failure", server + 1),
+                );
+            }
+        }
+    }
+
+    /// Returns the time from which the members could agree and act. It may lie ahead.
+    fn calm_since(&self) -> Duration {
+        let healed_at = self.checkers.partitioned_at.map(|at| at + self.scenario.timers.detection());
+        self.checkers.disturbed_at.max(healed_at.unwrap_or_default()) + MEMBERSHIP_TIME
+    }
+
+    fn is_reached(&self, server: usize) -> bool {
+        (0..self.machines.len()).any(|member| self.truth.has_check_path(member, server))
+    }
+
+    /// Checks that clients are not kept waiting for longer than a failover takes.
+    fn check_service(&mut self, attempt: Attempt) {
+        let may_stay_drained = self.scenario.on_recovery == OnRecovery::Manual;
+        let servers = 0..self.truth.servers.len();
+        let is_fit = |server: usize| {
+            self.has_long_been_sound(server)
+                && self.checkers.servers[server].passed_at + super::STEP >= self.now
+                && !self.is_drained_by_operator(server)
+                && !(may_stay_drained && self.checkers.drained_since(server).is_some())
+        };
+        let is_due = !matches!(attempt, Attempt::Connected { .. })
+            && self.now > self.calm_since()
+            && servers.clone().any(is_fit)
+            && !servers.into_iter().any(|server| self.truth.is_false_primary(server));
+        self.checkers.unserved_since = is_due.then(|| self.checkers.unserved_since.unwrap_or(self.now));
+        // With few clients, the attempts may belong to different faults.
+        let is_sampled = self.scenario.connect_rate > 0.1;
+        if is_sampled
+            && self
+                .checkers
+                .unserved_since
+                .is_some_and(|since| self.now > since + 2 * self.scenario.timers.detection() + SLACK)
+        {
+            self.violate("serves", "no client is served, although a server works".to_owned());
         }
     }
 
@@ -205,6 +358,7 @@ impl World<'_> {
             } else {
                 report.last_failure_at = self.now;
             }
+            self.check_service(attempt);
         }
         match attempt {
             Attempt::Connected { member, server } => self.check_writer(member, server),
@@ -215,7 +369,7 @@ impl World<'_> {
                 let is_available = |server: &usize| {
                     self.has_long_been_sound(*server)
                         && self.truth.passes_for(member, *server)
-                        && !self.drains(member, *server)
+                        && !self.is_recent(self.checkers.servers[*server].out_at)
                 };
                 if let Some(server) = (0..self.truth.servers.len()).find(is_available) {
                     self.violate(
@@ -237,8 +391,9 @@ impl World<'_> {
             |history: &ServerHistory, limit| history.first_used_at.is_some_and(|at| now > at + limit);
         let mut others = (0..histories.len()).filter(|other| *other != server);
         let rival = match self.scenario.database {
-            Database::Spares => others.find(|other| *other > server && has_lasted(&histories[*other], limit)),
-            Database::Roles { .. } if !self.truth.takes_writes(server) => {
+            Database::Spares if self.scenario.on_recovery == OnRecovery::Auto => None,
+            Database::Spares => others.find(|other| *other > server && has_lasted(&histories[*other], SLACK)),
+            Database::Roles if !self.truth.takes_writes(server) => {
                 if now > histories[server].wrote_at + limit && !self.truth.servers[server].is_frozen {
                     self.violate(
                         "one-writer",
@@ -247,20 +402,25 @@ impl World<'_> {
                 }
                 return;
             }
-            Database::Roles { is_single, .. } => {
-                let rival = others.find(|other| {
-                    self.truth.takes_writes(*other)
-                        && has_lasted(&histories[*other], limit + SEVERAL_PRIMARIES_AFTER)
-                });
-                if is_single && self.truth.is_false_primary(server) {
+            Database::Roles => {
+                if self.truth.is_false_primary(server) {
                     self.check_false_primary(member, server);
                 }
-                rival
+                None
             }
         };
         let Some(rival) = rival else { return };
         self.checkers.report.has_two_writers = true;
-        if !self.is_recent(self.checkers.reported_at) {
+        // Both sides of a partition may serve, but a member must report that afterwards.
+        if self.checkers.partitioned_at.is_none() {
+            let what = format!(
+                "m{} sends a client to s{}, which lacks the writes of s{}",
+                member + 1,
+                server + 1,
+                rival + 1
+            );
+            self.violate("one-writer", what);
+        } else if !self.is_recent(self.checkers.reported_at) {
             let what = format!(
                 "m{} sends a client to s{} beside s{}, and no problem says so",
                 member + 1,
@@ -271,11 +431,14 @@ impl World<'_> {
         }
     }
 
-    /// With `single_primary`, a false primary gets no connection from a member for which the elected one has kept passing.
+    /// A false primary gets no connection from a member for which the elected one has kept passing.
     fn check_false_primary(&mut self, member: usize, server: usize) {
         let history = self.checkers.members[member];
-        let has_elected = (0..self.truth.servers.len())
-            .any(|other| other != server && self.has_long_been_sound(other) && !self.drains(member, other));
+        let has_elected = (0..self.truth.servers.len()).any(|other| {
+            other != server
+                && self.has_long_been_sound(other)
+                && !self.is_recent(self.checkers.servers[other].out_at)
+        });
         if has_elected && !self.is_recent(history.own_fault_at) {
             self.violate(
                 "one-writer",
@@ -287,6 +450,11 @@ impl World<'_> {
     pub(super) fn observe_reset(&mut self, member: usize, connection: &Connection) {
         let server = connection.server;
         self.log(|| format!("m{} resets a connection of s{}", member + 1, server + 1));
+        self.checkers.report.resets += 1;
+        if self.has_successor(server) {
+            return;
+        }
+        self.check_stalled_server(member, server);
         // A connection that was opened by a check from before the server's last fault may be reset for that fault.
         let sound_since = self.checkers.servers[server].sound_since;
         if sound_since.zip(connection.checked_at).is_none_or(|(since, checked_at)| checked_at < since) {
@@ -302,6 +470,31 @@ impl World<'_> {
         }
     }
 
+    /// Returns true if another server has recently had the right to take this one's writes.
+    fn has_successor(&self, server: usize) -> bool {
+        let histories = &self.checkers.servers;
+        let is_out = self.is_recent(histories[server].out_at) || histories[server].sound_since.is_none();
+        let is_rightful =
+            |other: usize| is_out || self.scenario.database == Database::Spares && other < server;
+        (0..histories.len())
+            .any(|other| other != server && self.is_recent(histories[other].sound_at) && is_rightful(other))
+    }
+
+    /// A server that stalls or is cut off keeps its connections for a minute, unless it has a successor.
+    fn check_stalled_server(&mut self, member: usize, server: usize) {
+        let history = &self.checkers.servers[server];
+        let may_reset = self.scenario.resets_on_failure
+            || self.is_recent(history.replica_at)
+            || self.is_recent(self.checkers.partitioned_at)
+            || self.now >= history.passed_at + ABANDONED_AFTER;
+        if history.sound_since.is_none() && !may_reset {
+            self.violate(
+                "unharmed",
+                format!("m{} resets a connection of s{}, which has no successor", member + 1, server + 1),
+            );
+        }
+    }
+
     /// Judges each automatic drain when its author has just set it.
     pub(super) fn observe_overrides(&mut self, member: usize) {
         for server in 0..self.truth.servers.len() {
@@ -311,8 +504,11 @@ impl World<'_> {
             }
             let author = index_of(MemberId(drain.version.member));
             self.log(|| format!("m{} drains s{}: {}", author + 1, server + 1, drain.author));
-            // A member repeats a drain to make it firm, or to restore it.
-            if self.checkers.servers[server].drained_since.is_some() {
+            // A member repeats a drain to make it firm, or to restore it. With `stay`, one also follows an operator's.
+            let history = &self.checkers.servers[server];
+            if history.drained_since.is_some()
+                || self.scenario.on_recovery == OnRecovery::Stay && self.is_recent(history.out_at)
+            {
                 continue;
             }
             let outage = self.checkers.outages[author][server];
@@ -367,7 +563,9 @@ impl World<'_> {
             }
         }
         let writer = servers.into_iter().find(|server| {
-            self.truth.takes_writes(*server) && !self.checkers.report.drained.contains(server)
+            self.truth.takes_writes(*server)
+                && !self.checkers.report.drained.contains(server)
+                && !self.is_drained_by_operator(*server)
         });
         for member in 0..self.machines.len() {
             if self.truth.hosts[member].site >= self.scenario.serving_sites || !self.machines[member].runs() {
@@ -400,12 +598,21 @@ impl World<'_> {
         self.drain_of(member, server).is_some()
     }
 
+    /// Returns true if any member has an operator's drain of the server.
+    pub(super) fn is_drained_by_operator(&self, server: usize) -> bool {
+        (0..self.machines.len())
+            .any(|member| self.override_of(member, server).is_some_and(|set| set.cause().is_none()))
+    }
+
     fn drain_of(&self, member: usize, server: usize) -> Option<&Override> {
+        self.override_of(member, server).filter(|set| set.cause() == Some(Cause::Failure))
+    }
+
+    fn override_of(&self, member: usize, server: usize) -> Option<&Override> {
         let machine = &self.machines[member];
         let service = &machine.file.services[0];
         let subject = Subject::Backend(service.key(), service.backends[server].key());
-        let set = machine.process.as_ref()?.overrides.overrides().get(self.clock(), &subject)?;
-        Some(set).filter(|set| set.cause() == Some(Cause::Failure))
+        machine.process.as_ref()?.overrides.overrides().get(self.clock(), &subject)
     }
 
     /// Iterates over the members that check a working server with success, and that clients reach.

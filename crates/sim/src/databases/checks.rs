@@ -95,7 +95,7 @@ impl World<'_> {
         let refusal = if is_planted(Planted::RejectionIsLocal) && filter == Filter::Rejects {
             Outcome::NotRun
         } else {
-            Outcome::Rejected
+            Outcome::Refused
         };
         let (began, progress) = match check.state {
             State::Idle => return,
@@ -117,13 +117,20 @@ impl World<'_> {
                 began,
                 Progress::Ends(if self.truth.takes_writes(check.server) {
                     Outcome::Passed
+                } else if is_planted(Planted::WrongRoleIgnored) {
+                    Outcome::Refused
                 } else {
                     Outcome::Rejected
                 }),
             ),
-            State::AwaitingReply { began } if now >= began + check.key.timeout => {
-                (began, Progress::Ends(Outcome::Silent))
-            }
+            State::AwaitingReply { began } if now >= began + check.key.timeout => (
+                began,
+                Progress::Ends(if is_planted(Planted::StallIsWrongRole) {
+                    Outcome::Rejected
+                } else {
+                    Outcome::Silent
+                }),
+            ),
             State::AwaitingReply { began } => {
                 (began, Progress::Waits(STEP.min(began + check.key.timeout - now)))
             }

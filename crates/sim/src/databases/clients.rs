@@ -1,9 +1,8 @@
-//! The clients, and the operator who undrains a server that has returned.
+//! The clients and their connections.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
-use phalanx_control::overrides::{OverrideRequest, OverrideValue, Subject};
 use phalanx_flow::BackendId;
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::Traffic;
@@ -12,14 +11,10 @@ use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 
 use super::member::index_of;
-use super::scenario::Database;
 use super::{Planted, World};
 
 /// The clients keep this many connections to each server open.
 const POOL_SIZE: usize = 12;
-
-/// The operator undrains a server once it has been back for this long.
-const OPERATOR_DELAY: Duration = Duration::from_secs(5);
 
 /// An open connection.
 pub(super) struct Connection {
@@ -86,6 +81,9 @@ impl World<'_> {
         let backup = holders.get(1).copied().filter(is_reached);
 
         let Some(process) = self.machines[owner].process.as_mut() else { return Attempt::Ignored };
+        if process.is_withheld {
+            return Attempt::Ignored;
+        }
         let service = &process.services.served[0];
         let mut usable: Vec<BackendId> =
             process.selection.usable[0].iter().map(|backend| backend.id).collect();
@@ -133,7 +131,17 @@ impl World<'_> {
         if self.machines[member].active().is_none() || !self.truth.reaches_router(member) {
             return;
         }
-        let evicted = self.evicted_servers(member);
+        let mut evicted = self.evicted_servers(member);
+        let has_server = self.machines[member]
+            .active()
+            .is_some_and(|process| process.selection.usable.iter().any(|list| !list.is_empty()));
+        match self.planted {
+            Some(Planted::ResetsNeedSuccessor) if !has_server => return,
+            Some(Planted::DrainKeepsConnections) => {
+                evicted.retain(|server| !self.is_drained_by_operator(*server))
+            }
+            _ => {}
+        }
         let site = self.truth.hosts[member].site;
         let (reset, kept): (Vec<Connection>, _) =
             std::mem::take(&mut self.connections).into_iter().partition(|open| {
@@ -145,42 +153,6 @@ impl World<'_> {
         for connection in reset {
             self.observe_reset(member, &connection);
         }
-    }
-
-    /// Where the database has roles, undrains each drained server that has returned, as a replica or as the elected primary.
-    pub(super) fn run_operator(&mut self) {
-        if self.scenario.database == Database::Spares {
-            return;
-        }
-        for server in 0..self.truth.servers.len() {
-            let has_returned = self.truth.servers[server].runs && !self.truth.is_false_primary(server);
-            let is_due =
-                self.checkers.drained_since(server).is_some_and(|since| self.now > since + OPERATOR_DELAY);
-            if !has_returned || !is_due {
-                continue;
-            }
-            let Some(member) = (0..self.machines.len())
-                .find(|member| self.machines[*member].runs() && self.drains(*member, server))
-            else {
-                continue;
-            };
-            self.log(|| format!("-- an operator undrains s{} on m{}", server + 1, member + 1));
-            self.set_override(member, server, OverrideValue::File, "operator");
-            self.reconcile(member);
-        }
-    }
-
-    /// Sets an override of a server on a member, which shares it.
-    pub(super) fn set_override(&mut self, member: usize, server: usize, value: OverrideValue, author: &str) {
-        let clock = self.clock();
-        let machine = &mut self.machines[member];
-        let Some(process) = machine.process.as_mut() else { return };
-        let service = &machine.file.services[0];
-        let subject = Subject::Backend(service.key(), service.backends[server].key());
-        let request =
-            OverrideRequest { subject, value, author: author.to_owned(), lasts: None, deadline: None };
-        process.overrides.set(clock, self.now.as_millis() as u64, machine.file.member.id, vec![request]);
-        process.overrides.share();
     }
 
     /// Returns the servers whose connections a member resets.

@@ -98,7 +98,7 @@ impl Infrastructure {
                 self.apart = None;
             }
             Change::Loss(share) => self.loss = share,
-            Change::Pause(..) => {}
+            Change::Pause(..) | Change::Drain(..) | Change::Undrain(..) => {}
             Change::Run(server, true) => self.servers[server].runs = true,
             Change::Run(server, false) => self.servers[server].stop(),
             Change::Freeze(server, is_frozen) => self.servers[server].is_frozen = is_frozen,
@@ -167,6 +167,11 @@ impl Infrastructure {
     /// Returns true if the host exchanges packets with its site's router, and so with the clients.
     pub(super) fn reaches_router(&self, host: usize) -> bool {
         self.is_online(host) && !self.routers_down.contains(&self.hosts[host].site)
+    }
+
+    /// Returns true if a router or a link between sites is down.
+    pub(super) fn is_partitioned(&self) -> bool {
+        !self.cuts.is_empty() || self.apart.is_some() || !self.routers_down.is_empty()
     }
 
     pub(super) fn is_online(&self, host: usize) -> bool {

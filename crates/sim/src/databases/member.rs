@@ -13,7 +13,7 @@ use phalanx_fitness::{Contact, Evidence, Isolation, Outage, Queries, Reports, Si
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Totals;
 use phalanx_services::{Configured, Effective};
-use phalanx_verdicts::{Context, Output, Paths, Selection, Services, Verdicts};
+use phalanx_verdicts::{Context, LONG_PAUSE, Output, Paths, Selection, Services, Verdicts};
 use rand::RngExt as _;
 
 use super::checks::Check;
@@ -47,12 +47,16 @@ pub(super) struct Process {
     pub(super) verdicts: Verdicts,
     pub(super) overrides: OverrideExchange,
     pub(super) checks: Vec<Check>,
-    configured: Arc<Configured>,
+    pub(super) configured: Arc<Configured>,
     pub(super) services: Arc<Services>,
     /// The selection that the packet path has, and its failed backends.
     pub(super) selection: Selection,
     pub(super) failed: Vec<FailedBackends>,
+    /// The packet path drops new connections until the next selection is in force.
+    pub(super) is_withheld: bool,
     is_rebuilding: bool,
+    /// The host has just resumed from a pause, and is too busy to build tables quickly.
+    is_busy: bool,
     is_outdated: bool,
     pub(super) traffic: Totals,
     /// The packets that the forwarder has got from its link, and from programs on its own host.
@@ -102,10 +106,8 @@ pub(super) const fn index_of(id: MemberId) -> usize {
 
 impl Machine {
     pub(super) fn new(scenario: &Scenario, member: usize, planted: Option<Planted>) -> Self {
-        let mut text = scenario.file(member);
-        if planted == Some(Planted::SinglePrimaryIgnored) {
-            text = text.replace("single_primary", "primary_only");
-        }
+        let text = scenario.file(member);
+        let text = planted.map_or_else(|| text.clone(), |planted| planted.file(&text));
         let file = Config::parse(Path::new("phalanx.toml"), &text, &AnyHost)
             .unwrap_or_else(|errors| panic!("{errors:?}\n{text}"));
         Self { file, stored: Overrides::default(), life: 0, process: None, paused: None }
@@ -151,7 +153,9 @@ impl World<'_> {
             services,
             selection: Selection::default(),
             failed: Vec::new(),
+            is_withheld: false,
             is_rebuilding: false,
+            is_busy: false,
             is_outdated: false,
             traffic: Totals::default(),
             link_packets: 0,
@@ -219,6 +223,11 @@ impl World<'_> {
                         failed.evicted.retain(|backend| next.evicted.contains(backend));
                     }
                 }
+                Output::Withhold(_) => {
+                    if let Some(process) = self.machines[member].process.as_mut() {
+                        process.is_withheld = self.planted != Some(Planted::WithheldLate);
+                    }
+                }
                 Output::Changed(change) => {
                     let server = self.scenario.server_at(change.backend.ip()).expect("a server");
                     self.log(|| format!("m{} finds s{} {:?}", member + 1, server + 1, change.after));
@@ -237,6 +246,9 @@ impl World<'_> {
 
     pub(super) fn handle_pause(&mut self, member: usize, length: Duration) {
         self.log(|| format!("m{} notices a pause of {length:.1?}", member + 1));
+        if let Some(process) = self.machines[member].process.as_mut() {
+            process.is_busy = length >= LONG_PAUSE;
+        }
         if self.planted != Some(Planted::PauseIgnored) {
             self.with_verdicts(member, |verdicts, context| verdicts.handle_pause(context, length));
         }
@@ -331,6 +343,7 @@ impl World<'_> {
             process.is_rebuilding = true;
             rebuild = Some(process.verdicts.select(clock, &process.services, false));
         }
+        let is_slow = rebuild.is_some() && std::mem::take(&mut process.is_busy);
         let peers = process.overrides.poll_peers();
         if !peers.is_empty() {
             let request = Request::Overrides(process.overrides.overrides().to_wire(clock));
@@ -339,7 +352,7 @@ impl World<'_> {
             }
         }
         if let Some(selection) = rebuild {
-            let takes = Duration::from_millis(self.rng.random_range(2..60));
+            let takes = Duration::from_millis(self.rng.random_range(if is_slow { 200..1000 } else { 2..60 }));
             self.send(takes, member, Input::Rebuilt(Box::new(selection)));
         }
         if has_new_overrides {
@@ -349,7 +362,8 @@ impl World<'_> {
 
     fn put_in_force(&mut self, member: usize, selection: Selection) {
         let clock = self.clock();
-        let Some(process) = self.machines[member].process.as_ref() else { return };
+        let Some(process) = self.machines[member].process.as_mut() else { return };
+        process.is_withheld = false;
         let services = Arc::clone(&process.services);
         let mut failed = Vec::new();
         self.with_verdicts(member, |verdicts, context| {

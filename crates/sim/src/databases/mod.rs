@@ -14,6 +14,7 @@ mod clients;
 mod gossip;
 mod infrastructure;
 mod member;
+mod operator;
 mod planted;
 mod requests;
 pub mod scenario;
@@ -146,8 +147,11 @@ impl World<'_> {
                 self.machines[member].paused = Some(Vec::new());
                 self.push(length, Event::Resume(member));
             }
+            Change::Drain(server, scope) => self.drain(server, scope),
+            Change::Undrain(server, scope) => self.undrain(server, scope),
             _ => {}
         }
+        self.observe_change(change);
         self.sample();
     }
 

@@ -23,10 +23,53 @@ pub enum Planted {
     ConnectTimeoutIgnored,
     /// A firewall's rejection counts as a fault of the member's own host.
     RejectionIsLocal,
-    /// The members' files have `primary_only` in place of `single_primary`.
+    /// The members' files have `single_primary = false`.
     SinglePrimaryIgnored,
     /// No member reports a second writer.
     FindingsIgnored,
     /// The verdicts cannot read the forwarder's counters, so no provisional drain becomes firm.
     ConnectionsNotCounted,
+    /// The members' files have `all_down = "use"`.
+    FailsOpen,
+    /// The members' files have `spares = "all"`.
+    AllSparesUsed,
+    /// The members' files have `on_move = "keep"`.
+    ConnectionsKept,
+    /// A check has the general default of `timeout`.
+    ShortTimeout,
+    /// Every peer consents, so each member changes its server by its own checks.
+    ChangesAlone,
+    /// An answer with the wrong role counts as a refused connection.
+    WrongRoleIgnored,
+    /// A check that times out counts as an answer with the wrong role.
+    StallIsWrongRole,
+    /// A member resets connections only while it has a server in use.
+    ResetsNeedSuccessor,
+    /// A server that an operator has drained keeps its connections.
+    DrainKeepsConnections,
+    /// An operator's commands have `--force`.
+    DrainsForced,
+    /// The members' files have `on_recovery = "manual"` in place of `"stay"`, so no drain is lifted.
+    DrainsNotLifted,
+    /// The members' files have `on_recovery = "auto"` in place of `"stay"`.
+    WritesMoveBack,
+    /// After a pause, the packet path keeps its server until new tables are built.
+    WithheldLate,
+}
+
+impl Planted {
+    /// Returns a member's configuration file with this fault.
+    pub(super) fn file(self, text: &str) -> String {
+        let with_setting = |setting: &str| text.replace("port = 5432", &format!("port = 5432\n{setting}"));
+        match self {
+            Self::SinglePrimaryIgnored => with_setting("single_primary = false"),
+            Self::FailsOpen => with_setting("all_down = \"use\""),
+            Self::AllSparesUsed => with_setting("spares = \"all\""),
+            Self::ConnectionsKept => with_setting("on_move = \"keep\""),
+            Self::ShortTimeout => text.replace("port = 8008", "port = 8008\ntimeout = \"1s\""),
+            Self::DrainsNotLifted => text.replace("\"stay\"", "\"manual\""),
+            Self::WritesMoveBack => text.replace("\"stay\"", "\"auto\""),
+            _ => text.to_owned(),
+        }
+    }
 }

@@ -8,7 +8,7 @@ use phalanx_control::peer_replies::{NoReply, Replies};
 use phalanx_fitness::Serves;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
-use phalanx_verdicts::{ServiceBackend, Vote};
+use phalanx_verdicts::{ServiceBackend, Verdicts, Vote};
 
 use super::member::{Input, id_of, index_of};
 use super::{Planted, World};
@@ -153,8 +153,13 @@ impl World<'_> {
                 };
                 Reply::Votes(asked.into_iter().map(vote).collect())
             }
+            Request::Votes(asked) if self.planted == Some(Planted::ChangesAlone) => {
+                Reply::Votes(vec![Vote::Abstain; asked.len()])
+            }
             Request::Votes(asked) => {
-                Reply::Votes(process.verdicts.votes(clock, process.overrides.overrides(), &asked))
+                let votes = process.verdicts.votes(clock, process.overrides.overrides(), &asked);
+                self.with_verdicts(member, Verdicts::handle_votes_sent);
+                Reply::Votes(votes)
             }
             Request::WithdrawVotes(backends) => {
                 self.with_verdicts(member, |verdicts, context| {

@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use phalanx_config::OnRecovery;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
@@ -21,6 +22,10 @@ pub struct Scenario {
     pub seed: u64,
     /// How the service finds its writer.
     pub database: Database,
+    /// The check's `on_recovery`. With roles and `manual`, an operator undrains each server that has returned.
+    pub on_recovery: OnRecovery,
+    /// The check has `on_failure = "reset"`, as an imported one may.
+    pub resets_on_failure: bool,
     /// The site of each host. The members' machines come first.
     pub host_sites: Vec<usize>,
     /// The number of members.
@@ -47,18 +52,13 @@ pub struct Scenario {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Database {
     /// The servers elect a primary, and only that one passes the check.
-    Roles {
-        /// The service has `single_primary`, instead of only `primary_only`.
-        is_single: bool,
-        /// The service has `on_recovery = "manual"`, and an operator undrains each server that has returned.
-        is_manual: bool,
-    },
+    Roles,
     /// Every server takes writes. The first is the primary, and the others are spares in their order.
     Spares,
 }
 
 /// The settings of the health check.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are those of the configuration file")]
 pub struct Timers {
     pub interval: Duration,
@@ -109,6 +109,19 @@ pub enum Change {
     },
     /// A site's clients begin to connect, or stop.
     Clients(usize, bool),
+    /// An operator drains a server, unless the members refuse that.
+    Drain(usize, Scope),
+    /// An operator undrains a server.
+    Undrain(usize, Scope),
+}
+
+/// What an operator's command names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// The service and its backend, as in a planned switchover.
+    Backend,
+    /// The host, as in a rolling deployment. The drain has a deadline of a minute.
+    Host,
 }
 
 /// What a firewall does to a check.
@@ -123,8 +136,11 @@ pub enum Filter {
 }
 
 impl Timers {
-    /// The defaults of a check.
-    pub const DEFAULT: Self = Self::of(1, 1, 1, 1, 2);
+    /// The defaults for one writer. The members' files omit them.
+    pub const DEFAULT: Self = Self::of(1, 1, 8, 3, 2);
+
+    /// The general defaults of a check.
+    pub const FAST: Self = Self::of(1, 1, 1, 1, 2);
 
     const fn of(interval: u64, retry_interval: u64, timeout: u64, connect_timeout: u64, rise: u32) -> Self {
         Self {
@@ -154,6 +170,8 @@ impl Scenario {
         Self {
             seed: 0,
             database,
+            on_recovery: if database == Database::Spares { OnRecovery::Manual } else { OnRecovery::Auto },
+            resets_on_failure: false,
             host_sites: [member_sites, server_sites].concat(),
             member_count: member_sites.len(),
             server_hosts: (member_sites.len()..).take(server_sites.len()).collect(),
@@ -162,7 +180,7 @@ impl Scenario {
             has_local_clients: false,
             loses_carrier: false,
             connect_rate: 1.0,
-            timers: Timers::DEFAULT,
+            timers: Timers::FAST,
             changes: Vec::new(),
         }
     }
@@ -170,10 +188,7 @@ impl Scenario {
     /// Draws a scenario with three faults, one after the other. The next may begin while the cluster still recovers.
     pub fn from_seed(seed: u64) -> Self {
         let mut rng = stream(seed, 40);
-        let database = match rng.random_range(0..5) {
-            0 | 1 => Database::Spares,
-            _ => Database::Roles { is_single: rng.random(), is_manual: rng.random_bool(0.3) },
-        };
+        let database = if rng.random() { Database::Spares } else { Database::Roles };
         let layouts: [(&[usize], &[usize]); 5] = [
             (&[0, 0], &[0, 0]),
             (&[0, 0], &[0, 0, 0]),
@@ -188,9 +203,16 @@ impl Scenario {
             scenario.host_sites = member_sites.into();
             scenario.server_hosts = (0..server_sites.len()).collect();
         }
-        // The defaults, Patroni's own template, the manual's recipe, and a template with a long timeout.
+        scenario.on_recovery = match (database, rng.random_range(0..6)) {
+            (_, 0 | 1) | (Database::Roles, 2 | 3) => OnRecovery::Auto,
+            (_, 2..=4) if database == Database::Roles || rng.random_bool(0.6) => OnRecovery::Manual,
+            _ => OnRecovery::Stay,
+        };
+        scenario.resets_on_failure = rng.random_bool(0.3);
+        // The defaults, short timeouts, Patroni's own template, and two templates with longer timeouts.
         let timers = [
             Timers::DEFAULT,
+            Timers::FAST,
             Timers::of(3, 3, 3, 3, 2),
             Timers::of(1, 1, 5, 2, 2),
             Timers::of(3, 1, 10, 3, 4),
@@ -255,12 +277,16 @@ impl Scenario {
                 format!("method = \"snat\"\nsite_sources = {{ {} }}", prefixes.collect::<Vec<_>>().join(", "))
             }
         };
-        let (writer, is_manual) = match self.database {
-            Database::Roles { is_single: true, is_manual } => ("single_primary = true", is_manual),
-            Database::Roles { is_single: false, is_manual } => ("primary_only = true", is_manual),
-            Database::Spares => ("spares = \"first\"", true),
-        };
+        let writer = if self.database == Database::Roles { "primary_only = true" } else { "" };
         let Timers { interval, retry_interval, timeout, connect_timeout, rise, fall } = self.timers;
+        let timers = if self.timers == Timers::DEFAULT {
+            String::new()
+        } else {
+            format!(
+                "interval = \"{interval:?}\"\nretry_interval = \"{retry_interval:?}\"\ntimeout = \"{timeout:?}\"\n\
+                 connect_timeout = \"{connect_timeout:?}\"\nrise = {rise}\nfall = {fall}"
+            )
+        };
         let mut text = format!(
             r#"
             [member]
@@ -278,7 +304,6 @@ impl Scenario {
             name = "db"
             address = "192.0.2.1"
             port = 5432
-            all_down = "refuse"
             {method}
             {writer}
             {sites}
@@ -286,13 +311,8 @@ impl Scenario {
             kind = "http"
             target = "backend"
             port = 8008
-            interval = "{interval:?}"
-            retry_interval = "{retry_interval:?}"
-            timeout = "{timeout:?}"
-            connect_timeout = "{connect_timeout:?}"
-            rise = {rise}
-            fall = {fall}
-            on_failure = "reset"
+            {timers}
+            on_failure = "{on_failure}"
             on_recovery = "{on_recovery}"
             "#,
             id = member + 1,
@@ -300,7 +320,8 @@ impl Scenario {
             site = site_of(member),
             owner_site = of_sites("owner_site = \"local\"".to_owned()),
             sites = of_sites(format!("sites = {serving:?}")),
-            on_recovery = if is_manual { "manual" } else { "auto" },
+            on_failure = if self.resets_on_failure { "reset" } else { "keep" },
+            on_recovery = format!("{:?}", self.on_recovery).to_lowercase(),
         );
         for (server, host) in self.server_hosts.iter().enumerate() {
             let is_spare = self.database == Database::Spares && server > 0;
@@ -324,7 +345,15 @@ impl Scenario {
         let length = if rng.random_bool(0.3) { seconds(rng, 1.5, 6.0) } else { seconds(rng, 6.0, 30.0) };
         let during = |begin, end| vec![(Duration::ZERO, begin), (length, end)];
         let has_roles = self.database != Database::Spares;
-        match rng.random_range(0..15) {
+        match rng.random_range(0..20) {
+            15 => during(Change::Drain(server, Scope::Backend), Change::Undrain(server, Scope::Backend)),
+            16 => self.deployment(rng),
+            17 => self.rolling_restart(rng),
+            18 => self.frozen_machine(server, length + seconds(rng, 0.0, 30.0)),
+            19 => {
+                let length = seconds(rng, 60.0, 120.0);
+                vec![(Duration::ZERO, Change::Freeze(server, true)), (length, Change::Freeze(server, false))]
+            }
             0 | 1 if has_roles => vec![(Duration::ZERO, Change::Switchover(seconds(rng, 0.0, 4.0)))],
             2 if has_roles => {
                 let replica = rng.random_range(0..self.server_hosts.len());
@@ -360,6 +389,42 @@ impl Scenario {
             }
             _ => during(Change::Link(member, false), Change::Link(member, true)),
         }
+    }
+
+    /// An operator drains each server's host in turn, and undrains it again.
+    fn deployment(&self, rng: &mut StdRng) -> Vec<(Duration, Change)> {
+        self.in_turn(rng, |server| [Change::Drain(server, Scope::Host), Change::Undrain(server, Scope::Host)])
+    }
+
+    /// An operator restarts each server in turn, without a drain.
+    fn rolling_restart(&self, rng: &mut StdRng) -> Vec<(Duration, Change)> {
+        self.in_turn(rng, |server| [Change::Run(server, false), Change::Run(server, true)])
+    }
+
+    fn in_turn(&self, rng: &mut StdRng, changes_of: fn(usize) -> [Change; 2]) -> Vec<(Duration, Change)> {
+        let mut changes = Vec::new();
+        let mut at = Duration::ZERO;
+        for change in (0..self.server_hosts.len()).flat_map(changes_of) {
+            changes.push((at, change));
+            at += seconds(rng, 3.0, 20.0);
+        }
+        changes
+    }
+
+    /// A server's machine is frozen, with its member if it has one. A primary that has been replaced meanwhile resumes as one,
+    /// and notices within a second.
+    pub fn frozen_machine(&self, server: usize, length: Duration) -> Vec<(Duration, Change)> {
+        let host = self.server_hosts[server];
+        let mut changes =
+            vec![(Duration::ZERO, Change::Freeze(server, true)), (length, Change::Freeze(server, false))];
+        if host < self.members() {
+            changes.push((Duration::ZERO, Change::Pause(host, length)));
+        }
+        if self.database == Database::Roles {
+            changes.push((length, Change::FalsePrimary(server, true)));
+            changes.push((length + Duration::from_secs(1), Change::FalsePrimary(server, false)));
+        }
+        changes
     }
 
     /// All ports of a site's switch go down, and return within four seconds of each other.
@@ -429,6 +494,8 @@ impl fmt::Display for Change {
             Self::Filter { member, server, filter } => {
                 write!(f, "s{} {filter:?} the checks of m{}", server + 1, member + 1)
             }
+            Self::Drain(server, scope) => write!(f, "an operator drains s{} ({scope:?})", server + 1),
+            Self::Undrain(server, scope) => write!(f, "an operator undrains s{} ({scope:?})", server + 1),
             Self::Clients(site, connect) => {
                 write!(f, "the clients of {} {}", SITE_NAMES[site], either(connect, "connect", "rest"))
             }

@@ -309,7 +309,7 @@ impl World {
         {
             match output {
                 // A new selection takes no time here.
-                Output::Reselect | Output::EndEvictions(_) => self.select_backends(at),
+                Output::Reselect | Output::EndEvictions(_) | Output::Withhold(_) => self.select_backends(at),
                 Output::AskVotes(peer, backends) => self.ask(at, &[peer], &Request::Votes(backends)),
                 Output::WithdrawVotes(peers, backends) => {
                     self.ask(at, &peers, &Request::WithdrawVotes(backends))

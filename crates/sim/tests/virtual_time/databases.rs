@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use clap::ValueEnum as _;
+use phalanx_config::OnRecovery;
 use phalanx_sim::databases::scenario::Change::{
-    Apart, Clients, Cut, FalsePrimary, Heal, Link, Loss, Pause, Power, Router, Run, Switchover,
+    Apart, Clients, Cut, Drain, FalsePrimary, Freeze, Heal, Link, Loss, Pause, Power, Router, Run, Slow,
+    Switchover, Undrain,
 };
-use phalanx_sim::databases::scenario::{Change, Database, Filter, STARTED, Scenario, Timers};
+use phalanx_sim::databases::scenario::{Change, Database, Filter, STARTED, Scenario, Scope, Timers};
 use phalanx_sim::databases::{Planted, Report, run};
 use phalanx_testkit::seeds;
-
-const PRIMARY_ONLY: Database = Database::Roles { is_single: false, is_manual: false };
-const SINGLE_PRIMARY: Database = Database::Roles { is_single: true, is_manual: false };
 
 /// The seeds with which each incident runs. They vary the phases of the checks, and the delays.
 const SEEDS: u64 = 12;
@@ -59,7 +58,7 @@ fn passing(scenario: &Scenario) -> Vec<Report> {
 }
 
 fn replica_returns() -> Scenario {
-    Scenario { has_local_clients: true, ..shared_machines(PRIMARY_ONLY) }
+    Scenario { has_local_clients: true, ..shared_machines(Database::Roles) }
         .at(0.0, [Link(1, false)])
         .at(20.0, [Link(1, true)])
 }
@@ -82,19 +81,19 @@ fn one_members_checks_fail() -> Scenario {
 }
 
 fn switchovers() -> Scenario {
-    (0..3).fold(shared_machines(PRIMARY_ONLY), |scenario, round| {
+    (0..3).fold(shared_machines(Database::Roles), |scenario, round| {
         scenario.at(f64::from(round) * 22.0, [Switchover(secs(4.0))])
     })
 }
 
-fn old_primary_returns(database: Database) -> Scenario {
-    shared_machines(database).at(0.0, [FalsePrimary(1, true)]).at(25.0, [FalsePrimary(1, false)])
+fn old_primary_returns() -> Scenario {
+    shared_machines(Database::Roles).at(0.0, [FalsePrimary(1, true)]).at(25.0, [FalsePrimary(1, false)])
 }
 
 /// A member sleeps through a switchover. Its checks of the old primary are slow to fail.
 fn switchover_during_a_pause() -> Scenario {
-    let timers = Timers { interval: secs(3.0), retry_interval: secs(3.0), ..Timers::DEFAULT };
-    Scenario { timers, ..shared_machines(PRIMARY_ONLY) }
+    let timers = Timers { interval: secs(3.0), retry_interval: secs(3.0), ..Timers::FAST };
+    Scenario { timers, ..shared_machines(Database::Roles) }
         .at(0.0, [Pause(2, secs(30.0))])
         .at(1.0, [Switchover(secs(0.0))])
         .at(30.0, [Loss(0.0)])
@@ -102,7 +101,7 @@ fn switchover_during_a_pause() -> Scenario {
 
 /// A promoted server is used as soon as one check has passed, and one member's checks are slow to find it.
 fn switchover_with_slow_checks() -> Scenario {
-    let timers = Timers { interval: secs(3.0), retry_interval: secs(1.0), rise: 1, ..Timers::DEFAULT };
+    let timers = Timers { interval: secs(3.0), retry_interval: secs(1.0), rise: 1, ..Timers::FAST };
     Scenario { timers, ..switchovers() }
 }
 
@@ -113,14 +112,68 @@ fn objector_falls_silent() -> Scenario {
 
 /// The primary's machine loses power, and a check may take 10 s.
 fn primary_dies_with_a_long_timeout() -> Scenario {
-    let timers = Timers { timeout: secs(10.0), connect_timeout: secs(2.0), ..Timers::DEFAULT };
+    let timers = Timers { timeout: secs(10.0), connect_timeout: secs(2.0), ..Timers::FAST };
     Scenario { timers, ..pair_with_spare() }.at(0.0, [Power(2, false)])
 }
 
 /// The primary's firewall begins to reject all checks, and another server is promoted.
 fn primary_rejects_its_checks() -> Scenario {
     let rejections = (0..3).map(|member| filter(member, 0, Filter::Rejects));
-    shared_machines(PRIMARY_ONLY).at(0.0, rejections).at(3.0, [Switchover(secs(0.0))])
+    shared_machines(Database::Roles).at(0.0, rejections).at(3.0, [Switchover(secs(0.0))])
+}
+
+fn with(on_recovery: OnRecovery, scenario: Scenario) -> Scenario {
+    Scenario { on_recovery, ..scenario }
+}
+
+/// The primary is demoted, and none is elected for 30 s.
+fn no_primary() -> Scenario {
+    shared_machines(Database::Roles).at(0.0, [Switchover(secs(30.0))])
+}
+
+fn primary_with_two_spares_fails() -> Scenario {
+    Scenario::new(Database::Spares, &[0, 0], &[0, 0, 0]).at(0.0, [Run(0, false)])
+}
+
+/// The primary stalls for 10 s, and keeps its sockets.
+fn primary_returns(on_recovery: OnRecovery) -> Scenario {
+    with(on_recovery, pair_with_spare()).at(0.0, [Freeze(0, true)]).at(10.0, [Freeze(0, false)])
+}
+
+/// The primary answers its checks after 5 s, and the files have no timers.
+fn busy_primary() -> Scenario {
+    Scenario { timers: Timers::DEFAULT, ..pair_with_spare() }
+        .at(30.0, [Slow(0, secs(5.0))])
+        .at(60.0, [Slow(0, Duration::ZERO)])
+}
+
+/// No server answers for this many seconds. The primary is the first to continue.
+fn all_servers_stall(seconds: f64) -> Scenario {
+    Scenario::new(Database::Roles, &[0, 0], &[0, 0])
+        .at(0.0, [Freeze(0, true), Freeze(1, true)])
+        .at(seconds, [Freeze(0, false)])
+        .at(seconds + 5.0, [Freeze(1, false)])
+}
+
+/// A rolling deployment takes the primary's host out for 20 s.
+fn deployment(on_recovery: OnRecovery) -> Scenario {
+    with(on_recovery, pair_with_spare()).at(0.0, [Drain(0, Scope::Host)]).at(20.0, [Undrain(0, Scope::Host)])
+}
+
+/// Both servers are restarted in turn. The second is away for 40 s.
+fn rolling_restart() -> Scenario {
+    with(OnRecovery::Stay, pair_with_spare())
+        .at(0.0, [Run(0, false)])
+        .at(10.0, [Run(0, true)])
+        .at(20.0, [Run(1, false)])
+        .at(60.0, [Run(1, true)])
+}
+
+/// The machine of the primary and its member is frozen for 40 s, and has a client of its own.
+fn old_primarys_machine_resumes() -> Scenario {
+    let scenario = Scenario { has_local_clients: true, ..shared_machines(Database::Roles) };
+    let changes = scenario.frozen_machine(0, secs(40.0));
+    changes.into_iter().fold(scenario, |scenario, (after, change)| scenario.at(after.as_secs_f64(), [change]))
 }
 
 #[test]
@@ -152,10 +205,23 @@ fn every_planted_fault_is_caught() {
             Planted::DrainsOnVoteAlone => (switch_reboots(), "recovers"),
             Planted::SpareUsedAtOnce => (one_members_checks_fail(), "one-writer"),
             Planted::SilenceConsents => (objector_falls_silent(), "unharmed"),
-            Planted::RejectionIsLocal => (primary_rejects_its_checks(), "one-writer"),
-            Planted::SinglePrimaryIgnored => (old_primary_returns(SINGLE_PRIMARY), "one-writer"),
-            Planted::FindingsIgnored => (old_primary_returns(PRIMARY_ONLY), "one-writer"),
+            Planted::RejectionIsLocal => (primary_rejects_its_checks(), "serves"),
+            Planted::SinglePrimaryIgnored => (old_primary_returns(), "one-writer"),
+            Planted::FindingsIgnored => (connection_just_before_the_heal(), "one-writer"),
             Planted::ConnectionsNotCounted => (connection_just_before_the_heal(), "one-writer"),
+            Planted::FailsOpen => (no_primary(), "one-writer"),
+            Planted::AllSparesUsed => (primary_with_two_spares_fails(), "one-writer"),
+            Planted::ConnectionsKept => (primary_returns(OnRecovery::Auto), "one-writer"),
+            Planted::ShortTimeout => (busy_primary(), "unharmed"),
+            Planted::ChangesAlone => (with(OnRecovery::Auto, one_members_checks_fail()), "unharmed"),
+            Planted::WrongRoleIgnored => (no_primary(), "no-hang"),
+            Planted::StallIsWrongRole => (all_servers_stall(20.0), "unharmed"),
+            Planted::ResetsNeedSuccessor => (all_servers_stall(100.0), "no-hang"),
+            Planted::DrainKeepsConnections => (deployment(OnRecovery::Auto), "one-writer"),
+            Planted::DrainsForced => (deployment(OnRecovery::Manual), "one-writer"),
+            Planted::DrainsNotLifted => (rolling_restart(), "serves"),
+            Planted::WritesMoveBack => (deployment(OnRecovery::Stay), "one-writer"),
+            Planted::WithheldLate => (old_primarys_machine_resumes(), "one-writer"),
             // It only slows the failover, which `dead_machine_is_noticed_by_the_connect_timeout` measures.
             Planted::ConnectTimeoutIgnored => continue,
         };
@@ -206,11 +272,11 @@ fn dead_machine_is_noticed_by_the_connect_timeout() {
 /// Each member reaches only one of the two servers of a database with roles, so neither serves more than the other.
 #[test]
 fn member_that_waits_on_an_objection_and_cannot_step_aside_reports_it() {
-    let manual = Database::Roles { is_single: false, is_manual: true };
-    let scenario = Scenario::new(manual, &[0, 0], &[0, 0])
-        .at(0.0, [filter(0, 0, Filter::Drops)])
-        .at(6.0, [FalsePrimary(1, true), filter(1, 1, Filter::Drops)])
-        .at(40.0, [FalsePrimary(1, false), filter(0, 0, Filter::Accepts), filter(1, 1, Filter::Accepts)]);
+    let scenario =
+        Scenario { on_recovery: OnRecovery::Manual, ..Scenario::new(Database::Roles, &[0, 0], &[0, 0]) }
+            .at(0.0, [filter(0, 0, Filter::Drops)])
+            .at(6.0, [FalsePrimary(1, true), filter(1, 1, Filter::Drops)])
+            .at(40.0, [FalsePrimary(1, false), filter(0, 0, Filter::Accepts), filter(1, 1, Filter::Accepts)]);
     assert!(
         passing(&one_members_checks_fail()).iter().all(|report| !report.has_reported_block),
         "it has stepped aside"
@@ -241,12 +307,77 @@ fn switchover_makes_no_member_step_aside() {
 }
 
 #[test]
-fn second_primary_is_reported_and_with_single_primary_gets_no_connection() {
-    for (database, has_two_writers) in [(PRIMARY_ONLY, true), (SINGLE_PRIMARY, false)] {
-        for report in passing(&old_primary_returns(database)) {
-            assert!(report.has_reported_writers);
-            assert_eq!(report.has_two_writers, has_two_writers);
+fn second_primary_is_reported_and_gets_no_connection() {
+    assert!(passing(&old_primary_returns()).iter().all(|report| report.has_reported_writers));
+}
+
+#[test]
+fn no_client_reaches_or_stays_on_a_replica_while_there_is_no_primary() {
+    assert!(passing(&no_primary()).iter().all(|report| report.resets > 0));
+}
+
+#[test]
+fn only_one_of_two_spares_takes_over() {
+    passing(&primary_with_two_spares_fails());
+}
+
+#[test]
+fn returning_primary_and_its_spare_never_both_keep_connections() {
+    for (on_recovery, is_drained) in
+        [(OnRecovery::Auto, false), (OnRecovery::Manual, true), (OnRecovery::Stay, true)]
+    {
+        for report in passing(&primary_returns(on_recovery)) {
+            assert_eq!(report.drained.contains(&0), is_drained, "{on_recovery:?}");
         }
+    }
+}
+
+#[test]
+fn primary_that_is_busy_or_stalls_keeps_its_connections_for_a_minute() {
+    for (scenario, are_reset) in
+        [(busy_primary(), false), (all_servers_stall(55.0), false), (all_servers_stall(100.0), true)]
+    {
+        assert!(
+            passing(&scenario).iter().all(|report| (report.resets > 0) == are_reset),
+            "{:?}",
+            scenario.changes
+        );
+    }
+}
+
+#[test]
+fn deployment_is_a_switchover_unless_recovery_is_manual() {
+    for (on_recovery, switches, stays) in
+        [(OnRecovery::Auto, true, false), (OnRecovery::Manual, false, false), (OnRecovery::Stay, true, true)]
+    {
+        for report in passing(&deployment(on_recovery)) {
+            assert_eq!(
+                (report.resets > 0, report.drained.contains(&0)),
+                (switches, stays),
+                "{on_recovery:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn rolling_restart_with_stay_returns_to_the_first_server() {
+    assert!(passing(&rolling_restart()).iter().all(|report| !report.drained.contains(&0)));
+}
+
+#[test]
+fn resumed_machine_sends_no_client_to_its_old_primary() {
+    passing(&old_primarys_machine_resumes());
+}
+
+/// One member cannot reach the primary when it returns, and so objects to the loss of the spare.
+#[test]
+fn member_that_cannot_reach_the_returning_primary_stops_no_service() {
+    let scenario = primary_returns(OnRecovery::Auto)
+        .at(5.0, [filter(1, 0, Filter::Drops)])
+        .at(60.0, [filter(1, 0, Filter::Accepts)]);
+    for report in passing(&scenario) {
+        assert!(report.last_failure_at < STARTED + secs(25.0), "{:?}", report.last_failure_at);
     }
 }
 

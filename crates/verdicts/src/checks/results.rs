@@ -35,6 +35,8 @@ pub enum Outcome {
     Passed,
     /// The backend replied, and the reply failed the check.
     Rejected,
+    /// The backend or a firewall refused or broke off the check, which therefore says nothing about a role.
+    Refused,
     /// The backend did not reply.
     Silent,
     /// A fault of this host prevented the check.
@@ -129,6 +131,8 @@ pub struct BackendCheck {
     pub failing_since: Option<Instant>,
     /// The latest check failed without a reply from the backend.
     pub is_silent: bool,
+    /// The latest check got a complete reply, which failed it.
+    pub(crate) has_wrong_answer: bool,
     /// The start of the last check to which the backend replied in any way.
     pub last_reply_at: Option<Instant>,
     /// When the backend became unhealthy. `None` in the other states.
@@ -155,6 +159,7 @@ impl BackendCheck {
             last_failure_at: None,
             failing_since: None,
             is_silent: false,
+            has_wrong_answer: false,
             last_reply_at: None,
             down_since: None,
             last_duration: None,
@@ -206,7 +211,7 @@ impl BackendCheck {
         self.last_duration = Some(ended - began);
         let event = match checked.outcome {
             Outcome::Passed => Event::Passed,
-            Outcome::Rejected => Event::Rejected,
+            Outcome::Rejected | Outcome::Refused => Event::Rejected,
             Outcome::Silent | Outcome::NotRun => Event::TimedOut,
         };
         if event == Event::Passed {
@@ -224,6 +229,7 @@ impl BackendCheck {
             self.failing_since.get_or_insert(ended);
         }
         self.is_silent = event == Event::TimedOut;
+        self.has_wrong_answer = checked.outcome == Outcome::Rejected;
         if !self.is_silent {
             self.last_reply_at = Some(began);
         }

@@ -1,4 +1,4 @@
-//! Decides which failed backends are drained with `on_recovery = "manual"`, and keeps their substitutes waiting until then.
+//! Decides which failed backends are drained with `on_recovery = "manual"` or `"stay"`, and keeps their substitutes waiting until then.
 //!
 //! ```text
 //!   in use ── fails its checks ─► replaced: SYNs are ignored ── all agree, and a sibling has outlived it ─► drained
@@ -76,7 +76,7 @@ impl ManualRecovery {
     ) {
         let mut next = Self::default();
         for (position, service) in
-            services.iter().enumerate().filter(|(_, service)| service.has_manual_recovery())
+            services.iter().enumerate().filter(|(_, service)| service.drains_failed_backends())
         {
             let key = service.key();
             let selected = selected(service, health);
@@ -177,30 +177,41 @@ pub(crate) fn siblings(service: &ServiceSpec, failed: usize, checks: &Checks) ->
     }
     let result = |backend: &BackendSpec| checks.own_result(service.key(), service.backend_id(backend));
     let backend = &service.backends[failed];
-    let (Some(own), Some(settings)) = (result(backend), service.health_of(backend)) else {
+    if result(backend).is_none() {
         return Siblings::NotYet;
-    };
-    let has_outlived = |sibling: &BackendCheck| {
-        let (Some(failing_since), Some(passing_since)) = (own.failing_since, sibling.passing_since) else {
-            return false;
-        };
-        let has_passed_since = sibling.last_success_at.is_some_and(|began| began > failing_since);
-        let has_failed_too = own.last_success_at.is_none_or(|began| began < passing_since);
-        // After a common fault, the backend gets time to return too. A role check shows that it was replaced.
-        let grace = settings.interval * (settings.rise + settings.fall);
-        let has_had_its_time = own.last_failure_at.is_some_and(|began| began >= passing_since + grace);
-        has_passed_since && (!has_failed_too || has_had_its_time || service.is_primary_only())
-    };
+    }
     let mut undrained = service
         .backends
         .iter()
         .enumerate()
         .filter(|(index, other)| *index != failed && other.effective_weight() > 0);
-    if undrained.any(|(_, sibling)| result(sibling).is_none_or(|check| has_outlived(&check))) {
+    if undrained.any(|(_, sibling)| {
+        result(sibling).is_none_or(|check| has_outlived(service, &check, backend, checks))
+    }) {
         Siblings::OutlivedIt
     } else {
         Siblings::NotYet
     }
+}
+
+/// Returns true if the backend with the results `sibling` has worked while the `failed` one has not.
+pub(super) fn has_outlived(
+    service: &ServiceSpec,
+    sibling: &BackendCheck,
+    failed: &BackendSpec,
+    checks: &Checks,
+) -> bool {
+    let own = checks.own_result(service.key(), service.backend_id(failed));
+    let (Some(own), Some(settings)) = (own, service.health_of(failed)) else { return false };
+    let (Some(failing_since), Some(passing_since)) = (own.failing_since, sibling.passing_since) else {
+        return false;
+    };
+    let has_passed_since = sibling.last_success_at.is_some_and(|began| began > failing_since);
+    let has_failed_too = own.last_success_at.is_none_or(|began| began < passing_since);
+    // After a common fault, the backend gets time to return too. A role check shows that it was replaced.
+    let grace = settings.interval * (settings.rise + settings.fall);
+    let has_had_its_time = own.last_failure_at.is_some_and(|began| began >= passing_since + grace);
+    has_passed_since && (!has_failed_too || has_had_its_time || service.is_primary_only())
 }
 
 /// Returns the positions of the usable backends that the service's health selects.
@@ -219,5 +230,5 @@ fn is_out_of_order(service: &ServiceSpec, backend: &BackendSpec, health: &Health
 }
 
 fn is_manual(service: &ServiceSpec, backend: &BackendSpec) -> bool {
-    service.health_of(backend).is_some_and(|check| check.on_recovery == OnRecovery::Manual)
+    service.recovery_of(backend) != OnRecovery::Auto
 }

@@ -86,7 +86,7 @@ impl ProvisionalDrains {
     ) {
         let traffic = LazyCell::new(traffic);
         let mut earlier = std::mem::take(&mut self.backends);
-        for service in services.iter().filter(|one| one.has_manual_recovery() || one.eject_for.is_some()) {
+        for service in services.iter().filter(|one| one.drains_failed_backends() || one.eject_for.is_some()) {
             let regular = service.backends.iter().filter(|one| !one.spare);
             let is_pool = regular.filter(|one| is_usable(service, one, health)).count() > 1;
             for (index, spec) in service.backends.iter().enumerate() {
@@ -108,7 +108,7 @@ impl ProvisionalDrains {
         health: &HealthTable,
     ) {
         let mut earlier = std::mem::take(&mut self.foreign);
-        for service in foreign.filter(|service| service.has_manual_recovery()) {
+        for service in foreign.filter(|service| service.drains_failed_backends()) {
             for spec in &service.backends {
                 let same_server = own.iter().filter(|one| {
                     one.protocol == service.protocol && (spec.port.is_some() || one.port == service.port)
@@ -189,6 +189,10 @@ impl ProvisionalDrains {
             if before.latest(&subject).is_some_and(|known| known.version == received.version) {
                 continue;
             }
+            // Members have lifted the drain of a backend on standby. If its substitute works here, it is drained again.
+            if !received.is_provisional() && is_failure(received) && received.value == OverrideValue::File {
+                continue;
+            }
             let own = before.get(now, &subject);
             let had_failed = own.is_some_and(is_failure);
             let is_news = !had_failed && received.is_active(now);
@@ -267,7 +271,7 @@ pub(crate) fn provisional(cause: Cause, drains: Vec<OverrideRequest>) -> Vec<Ove
 /// Returns true if the member must report every SYN of the service, to know which backend it has chosen. With source NAT or
 /// least connections, the other holder forwards that SYN, and counts it.
 pub fn needs_every_choice(service: &ServiceSpec) -> bool {
-    service.has_manual_recovery()
+    service.drains_failed_backends()
         && (service.source.is_some() || service.balance == Balance::LeastConnections)
 }
 

@@ -5,13 +5,14 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use phalanx_config::{BackendSpec, OnFailure, Protocol, ServiceSpec};
-use phalanx_control::overrides::{Overrides, Subject};
+use phalanx_control::overrides::{Override, Overrides, Subject};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{BackendId, MemberId, Method};
 use phalanx_forwarder::BackendKey;
 use phalanx_membership::View;
 
-use crate::HealthTable;
+use crate::writers::Writers;
+use crate::{Health, HealthTable};
 
 /// Why a member would evict a backend's flows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +37,8 @@ pub(crate) struct Evidence<'a> {
     pub(crate) overrides: &'a Overrides,
     /// See [`dead_machines`].
     pub(crate) dead_machines: &'a BTreeSet<MemberId>,
+    /// The servers on which the members have agreed.
+    pub(crate) writers: &'a Writers,
 }
 
 impl Evidence<'_> {
@@ -44,20 +47,24 @@ impl Evidence<'_> {
         // Selecting the usable backends is costly, and most services have no failed one.
         let usable = std::cell::LazyCell::new(|| self.health.usable(service));
         let has_other_server = || service.backends.iter().any(|other| !self.is_unhealthy(service, other));
+        let has_one_server_on_members = service.on_members.is_some() && service.enforces_one_writer();
         let ground = |(index, backend): (usize, &BackendSpec)| {
             let is_unhealthy = self.is_unhealthy(service, backend);
             let ends_flows = service.protocol == Protocol::Udp
+                || self.writers.is_abandoned(&(service.key(), backend.key()))
+                || has_one_server_on_members && self.has_healthy_server(service)
                 || service.health_of(backend).is_some_and(|check| check.on_failure == OnFailure::Reset);
             let is_dead = is_unhealthy
                 && backend.member.is_some_and(|member| self.dead_machines.contains(&member))
                 && has_other_server();
-            let ground = if is_unhealthy && ends_flows && usable.may_evict[index]
+            let is_replaced = self.writers.is_replaced(service, backend.key(), self.health);
+            let ground = if is_unhealthy && (is_replaced || ends_flows && usable.may_evict[index])
                 || is_dead && (ends_flows || service.resets_on_move())
             {
                 Ground::Failure
             } else if is_dead {
                 Ground::Silence
-            } else if self.is_displaced(service, backend) {
+            } else if is_replaced || self.is_displaced(service, backend) {
                 Ground::Standby
             } else {
                 return None;
@@ -71,13 +78,24 @@ impl Evidence<'_> {
         self.health.is_unhealthy(service.key(), service.backend_id(backend))
     }
 
+    fn has_healthy_server(&self, service: &ServiceSpec) -> bool {
+        let mut undrained = service.backends.iter().filter(|server| server.effective_weight() > 0);
+        undrained
+            .any(|server| self.health.get(service.key(), service.backend_id(server)) == Some(Health::Healthy))
+    }
+
     /// Returns true if a regular backend or the active server is usable, and this spare or standby may not keep its flows.
     pub(crate) fn is_displaced(&self, service: &ServiceSpec, server: &BackendSpec) -> bool {
+        if !service.resets_on_move() || !server.spare || self.writers.covers(service.key()) {
+            return false;
+        }
+        let has_deadline =
+            |set: &Override| set.resets.is_some_and(|at| self.now < at) && !service.enforces_one_writer();
         // Members clear a provisional drain only while none of them votes against the backend.
         let is_postponed = |subject: Subject| {
             self.overrides
                 .get(self.now, &subject)
-                .is_some_and(|set| set.is_provisional() || set.resets.is_some_and(|at| self.now < at))
+                .is_some_and(|set| set.is_provisional() || has_deadline(set))
         };
         let of_member = server.member.map(|member| Subject::Member(member.0));
         let has_taken_over = |other: &BackendSpec| {
@@ -85,9 +103,7 @@ impl Evidence<'_> {
                 && other.effective_weight() > 0
                 && self.health.is_usable(service.key(), service.backend_id(other))
         };
-        service.resets_on_move()
-            && server.spare
-            && service.backends.iter().any(has_taken_over)
+        service.backends.iter().any(has_taken_over)
             && !of_member.into_iter().chain([Subject::Backend(service.key(), server.key())]).any(is_postponed)
     }
 }
@@ -114,17 +130,8 @@ pub(crate) fn dead_machines(
     members.filter(|member| view.get(*member).is_none()).collect()
 }
 
-/// Returns the service's backends whose drain deadline has passed, with each method that they may have. A connection keeps
-/// its method when the service gets another one.
+/// Returns the service's backends whose drain deadline has passed.
 pub(crate) fn overdue(now: Instant, service: &ServiceSpec, overrides: &Overrides) -> Vec<BackendId> {
-    let ids = |BackendKey { address, port }| {
-        let methods: &[Method] = if port.is_some() {
-            &[Method::Nat, Method::Snat]
-        } else {
-            &[Method::L2, Method::IpIp, Method::Gue]
-        };
-        methods.iter().map(move |method| BackendId::new(address, *method, port.unwrap_or(service.gue_port)))
-    };
     let is_due = |member: MemberId| {
         overrides.get(now, &Subject::Member(member.0)).is_some_and(|set| set.is_resetting(now))
     };
@@ -133,6 +140,15 @@ pub(crate) fn overdue(now: Instant, service: &ServiceSpec, overrides: &Overrides
         .overdue(now, service.key())
         .into_iter()
         .chain(of_members.map(BackendSpec::key))
-        .flat_map(ids)
+        .flat_map(|backend| ids_of(service, backend))
         .collect()
+}
+
+/// Iterates over a backend's IDs with each method that it may have. A connection keeps its method when the service gets
+/// another one.
+pub(crate) fn ids_of(service: &ServiceSpec, backend: BackendKey) -> impl Iterator<Item = BackendId> {
+    let BackendKey { address, port } = backend;
+    let methods: &[Method] =
+        if port.is_some() { &[Method::Nat, Method::Snat] } else { &[Method::L2, Method::IpIp, Method::Gue] };
+    methods.iter().map(move |method| BackendId::new(address, *method, port.unwrap_or(service.gue_port)))
 }

@@ -21,6 +21,8 @@ pub struct HealthTable {
     new_services: HashSet<ServiceKey>,
     /// The backends that get no new flows although they are selected, because they might be a second writer.
     withheld: HashSet<(ServiceKey, BackendId)>,
+    /// The backends that get new flows although they are not selected, until the members have agreed on their successor.
+    kept: HashSet<(ServiceKey, BackendId)>,
 }
 
 impl HealthTable {
@@ -72,6 +74,11 @@ impl HealthTable {
     /// Keeps new flows from these backends. No other backend takes their place, so clients repeat their SYNs.
     pub(crate) fn withhold(&mut self, service: ServiceKey, backends: impl IntoIterator<Item = BackendId>) {
         self.withheld.extend(backends.into_iter().map(|backend| (service, backend)));
+    }
+
+    /// Sends new flows to these backends although they are not selected, unless they are withheld.
+    pub(crate) fn keep_in_use(&mut self, service: ServiceKey, backends: impl IntoIterator<Item = BackendId>) {
+        self.kept.extend(backends.into_iter().map(|backend| (service, backend)));
     }
 
     /// Returns true if the backend is selected, but gets no new flows because it might be a second writer.
@@ -150,8 +157,11 @@ impl HealthTable {
         let mut usable = self.selected(service);
         if !self.withheld.is_empty() {
             for (weight, backend) in usable.weights.iter_mut().zip(&service.backends) {
-                if self.is_withheld(service.key(), service.backend_id(backend)) {
+                let id = (service.key(), service.backend_id(backend));
+                if self.withheld.contains(&id) {
                     *weight = 0;
+                } else if self.kept.contains(&id) {
+                    *weight = backend.effective_weight();
                 }
             }
         }

@@ -26,7 +26,13 @@ fn pair(backends: &str, on_move: OnMove) -> Cluster {
 
 fn grounds(cluster: &Cluster, overrides: &Overrides, now: Instant, dead: &[u32]) -> Vec<Ground> {
     let dead_machines = &dead.iter().copied().map(MemberId).collect();
-    let evidence = eviction::Evidence { now, health: &cluster.health, overrides, dead_machines };
+    let evidence = eviction::Evidence {
+        now,
+        health: &cluster.health,
+        overrides,
+        dead_machines,
+        writers: &crate::writers::Writers::default(),
+    };
     evidence.evictable(cluster.service()).into_iter().map(|(_, ground)| ground).collect()
 }
 

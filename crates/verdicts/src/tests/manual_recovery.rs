@@ -23,7 +23,7 @@ fn failed_backend_is_drained_once_a_sibling_has_outlived_it() {
             "a spare that would displace the next one needs a second round of votes",
             "rss",
             "... ... .x. .x. .x. xx. xx. xx. ...",
-            "0000000w2",
+            "000000022",
             "ff.",
         ),
         ("a later spare is not needed", "rss", "... ... ..x ..x ..x x.x x.x x.x", "00000001", "f.."),

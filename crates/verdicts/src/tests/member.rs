@@ -25,7 +25,7 @@ pub(super) struct Member {
     pub(super) service: ServiceSpec,
     subscribers: Vec<Subscriber>,
     selection: Selection,
-    failed: Vec<FailedBackends>,
+    pub(super) failed: Vec<FailedBackends>,
 }
 
 impl Member {
@@ -75,7 +75,7 @@ impl Member {
     }
 
     /// Runs one second for each word, whose letters are the results of the backends' checks: passed (`.`), rejected (`x`),
-    /// silent (`-`), or none (`_`). Returns [`Self::in_use`] after each second.
+    /// refused (`r`), silent (`-`), or none (`_`). Returns [`Self::in_use`] after each second.
     pub(super) fn run(&mut self, seconds: &str) -> String {
         let second = |results: &str| {
             self.now += SECOND;
@@ -83,6 +83,7 @@ impl Member {
                 let outcome = match result {
                     '.' => Outcome::Passed,
                     'x' => Outcome::Rejected,
+                    'r' => Outcome::Refused,
                     _ => Outcome::Silent,
                 };
                 let change = self.subscribers[index].record(&result_at(self.now, outcome));
@@ -123,6 +124,12 @@ impl Member {
     /// Returns true if the packet path resets the connections of any backend.
     pub(super) fn resets(&self) -> bool {
         !self.failed[0].evicted.is_empty()
+    }
+
+    /// Returns one letter for each backend: its connections are reset (`x`), or kept (`.`).
+    pub(super) fn evicted(&self) -> String {
+        let is_evicted = |backend| self.failed[0].evicted.contains(&self.service.backend_id(backend));
+        self.service.backends.iter().map(|backend| if is_evicted(backend) { 'x' } else { '.' }).collect()
     }
 
     /// Gives the verdicts an input, and carries out all that follows.

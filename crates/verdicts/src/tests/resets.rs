@@ -90,15 +90,15 @@ fn with_spare(on_move: OnMove) -> Member {
 fn spare_loses_its_connections_once_the_primary_is_back_for_all_members() {
     for (on_move, vote, resets) in [
         (OnMove::Reset, Vote::Unhealthy, true),
-        // The peer still uses the spare.
+        // The peer still uses the spare, and so does this member.
         (OnMove::Reset, Vote::NotUnhealthy, false),
         (OnMove::Keep, Vote::Unhealthy, false),
     ] {
         let mut member = with_spare(on_move);
-        member.peer_vote = Some(vote);
         assert_eq!(member.run(".. x. x. x. .."), "00011");
-        assert!(!member.resets(), "the spare is in use");
-        assert_eq!(member.run(".."), "0");
+        assert!(member.evicted().ends_with('.'), "the spare is in use");
+        member.peer_vote = Some(vote);
+        assert_eq!(member.run(".."), if vote == Vote::Unhealthy { "0" } else { "1" });
         assert_eq!(member.resets(), resets, "{on_move:?} {vote:?}");
     }
 }

@@ -250,9 +250,9 @@ fn returning_primary_stays_drained_until_it_is_undrained() {
 }
 
 #[test]
-fn second_primary_is_reported_and_with_single_primary_gets_no_connection() {
+fn second_primary_is_reported_and_by_default_gets_no_connection() {
     let mut site = site(2, false);
-    let text = services(&site, "primary_only = true", "", QUICK);
+    let text = services(&site, "primary_only = true\nsingle_primary = false", "", QUICK);
     site.start(&text);
     until_health(&site, ["healthy", "unhealthy"]);
     let is_reported = |site: &Site| site.problem_codes().contains("several_primaries");
@@ -261,8 +261,8 @@ fn second_primary_is_reported_and_with_single_primary_gets_no_connection() {
     until("the second primary is reported", || is_reported(&site));
     assert!(answers(&site.connect(PORT)).contains(&Some(1)), "negative control");
 
-    // Only the TCP service can have this setting.
-    let single = text.replacen("primary_only", "single_primary", 1);
+    // Only the TCP service has another default.
+    let single = text.replace("single_primary = false", "");
     site.ids().for_each(|member| site.reload(member, &single));
     until("connections wait", || waits(&site));
     assert!((0..8).all(|_| waits(&site)));

@@ -51,7 +51,7 @@ fn connect_to(site: &Site, backend: u8) -> Vec<TcpStream> {
 fn spare_stands_in(ipv6: bool) {
     let mut site = site(2, ipv6);
     let (services, flag) = services(&site, "down");
-    site.start(&services);
+    site.start(&services.replace("protocol = \"tcp\"", "on_move = \"keep\""));
     let early_tcp = connect_to(&site, REGULAR);
     let early_udp = site.udp_flows(PORT);
     assert_eq!(udp_answers(&early_udp), [REGULAR; FLOWS]);
@@ -88,18 +88,18 @@ fn spare_stands_in_for_a_failed_backend() {
 }
 
 #[test]
-fn spare_loses_its_connections_when_the_regular_backend_returns_if_configured() {
+fn spare_loses_its_connections_when_the_regular_backend_returns() {
     let mut site = site(2, false);
     let (services, flag) = services(&site, "down");
-    site.start(&services.replace("protocol = \"tcp\"", "on_move = \"reset\""));
+    site.start(&services);
     std::fs::write(&flag, "").expect("write");
     until_spares_are_used(&site, true);
     let on_spare = connect_to(&site, SPARE);
 
     std::fs::remove_file(&flag).expect("remove");
     until_spares_are_used(&site, false);
-    let on_regular = connect_to(&site, REGULAR);
     until("the spare's connections have ended", || answers(&on_spare) == [None; FLOWS]);
+    let on_regular = connect_to(&site, REGULAR);
     assert_eq!(answers(&on_regular), [Some(REGULAR); FLOWS]);
 }
 
@@ -162,12 +162,31 @@ fn only_the_first_usable_spare_stands_in_if_configured() {
     site.run_ok(1, &["drain", &first]);
     connect_to(&site, 1);
     site.run_ok(1, &["undrain", &first]);
-    connect_to(&site, 2);
+    until("the members have agreed on the earlier spare", || {
+        answers(&site.connect(PORT)) == [Some(2); FLOWS]
+    });
 
     // Negative control.
     apply("all");
     let reached = answers(&site.connect(PORT));
     assert!(reached.contains(&Some(1)) && reached.contains(&Some(2)), "{reached:?}");
+}
+
+#[test]
+fn writes_stay_on_the_substitute_through_a_deployment_until_it_is_drained() {
+    let mut site = site(2, false);
+    let check = "health = { kind = \"tcp\", interval = \"200ms\", on_recovery = \"stay\" }";
+    site.start(&(site.service("db", PORT, check) + "spare = true\n"));
+    let [regular, spare] = [1, 2].map(|number| site.backend_address(number));
+    for (host, before, after) in [(&regular, REGULAR, SPARE), (&spare, SPARE, REGULAR)] {
+        let open = connect_to(&site, before);
+        let done = site.run_ok(1, &["drain", "--host", host, "--wait"]);
+        assert_eq!(answers(&open), [None; FLOWS], "{done}");
+        site.run_ok(1, &["undrain", "--host", host, "--wait"]);
+        connect_to(&site, after);
+        assert_eq!(site.backend_status(2, 0, 0)["standby"] == true, after == SPARE);
+        until("a standby is no problem", || site.problem_codes().is_empty());
+    }
 }
 
 #[test]

@@ -145,7 +145,7 @@ fn maintenance_breaks_no_connection() {
 
 #[test]
 fn maintenance_breaks_no_connection_with_one_active_member() {
-    maintain_with_phalanx("active = \"one\"\ngroup = \"pair\"\npreempt = false");
+    maintain_with_phalanx("active = \"one\"\non_move = \"keep\"\ngroup = \"pair\"\npreempt = false");
 }
 
 /// Starts keepalived with `nopreempt`, so that it moves the VIPs as seldom as it can.

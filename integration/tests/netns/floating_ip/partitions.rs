@@ -44,5 +44,5 @@ fn connections_that_open_during_a_suspicion_survive() {
 
 #[test]
 fn connections_that_a_standby_takes_during_a_suspicion_survive() {
-    connections_change_sides("active = \"one\"\npriority = { lb1 = 150, lb2 = 100 }");
+    connections_change_sides("active = \"one\"\non_move = \"keep\"\npriority = { lb1 = 150, lb2 = 100 }");
 }

@@ -11,6 +11,9 @@ use crate::backend_health::connections::StaggeredCheck;
 
 const ONE_ACTIVE: &str = "active = \"one\"\ngroup = \"pair\"\npriority = { lb1 = 150, lb2 = 100 }";
 
+/// Restores the general default, with which a standby keeps its connections.
+const KEEP: &str = "on_move = \"keep\"";
+
 fn dead_machine(lines: &str) {
     let mut pair = Pair::new();
     let _servers = pair.servers();
@@ -156,7 +159,7 @@ fn programs_on_a_member_bypass_its_listed_server_once_that_is_drained() {
 fn one_member_is_active_by_priority_and_connections_stay_when_the_vip_moves() {
     let mut pair = Pair::new();
     let mut servers = pair.servers();
-    pair.start(&services(&format!("{ONE_ACTIVE}\n{TCP_CHECK}")));
+    pair.start(&services(&format!("{ONE_ACTIVE}\n{KEEP}\n{TCP_CHECK}")));
     let client = &pair.network.client;
     pair.until_held_by(1);
     until_served_by(client, &[1]);
@@ -186,7 +189,7 @@ fn one_member_is_active_by_priority_and_connections_stay_when_the_vip_moves() {
 fn restarted_daemon_breaks_no_connection_of_its_server_and_does_not_preempt() {
     let mut pair = Pair::new();
     let _servers = pair.servers();
-    let sections = services(&format!("{ONE_ACTIVE}\npreempt = false\n{TCP_CHECK}"));
+    let sections = services(&format!("{ONE_ACTIVE}\n{KEEP}\npreempt = false\n{TCP_CHECK}"));
     for id in MEMBERS {
         pair.configure(id, &sections);
         pair.spawn(id);
@@ -300,7 +303,7 @@ fn programs_never_reach_a_standby_whose_daemon_is_down() {
         ["rule", "-6 rule", "route show table all type unreachable"].map(|words| ip(pair.host(1), words))
     };
     let before = routing(&pair);
-    pair.start(&services(ONE_ACTIVE));
+    pair.start(&services(&format!("{ONE_ACTIVE}\n{KEEP}")));
     until_served_by(&pair.network.client, &[1]);
     let on_first = open(&pair.network.client);
     let assert_unreachable = |pair: &Pair| {

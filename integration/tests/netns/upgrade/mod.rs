@@ -2,6 +2,7 @@
 
 mod cluster;
 mod commands;
+mod databases;
 mod pinned;
 mod rolling;
 mod under_load;

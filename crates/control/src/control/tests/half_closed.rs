@@ -305,3 +305,29 @@ fn beside_an_older_member_a_drain_probes_only_the_clients() {
     connection.run(LINGER / 4, End::Living, End::Living);
     assert_eq!((connection.phases(), connection.server_probes), (["active"; 2], 0));
 }
+
+#[test]
+fn server_that_has_missed_a_reset_is_probed_when_it_returns_and_its_answer_is_reset() {
+    for was_unreachable in [true, false] {
+        let mut connection = Connection::open();
+        let backend = connection.record(1).expect("a record").backend;
+        let unreachable = Vec::from_iter(was_unreachable.then_some(backend));
+        connection.set_failed(|evicted| FailedBackends {
+            evicted,
+            unreachable: unreachable.clone(),
+            ..FailedBackends::default()
+        });
+        connection.run(SHORT_IDLE, End::Silent, End::Living);
+        assert!(connection.record(1).is_none() && connection.server_probes == 0);
+
+        for (control, _) in connection.cluster.members.values_mut() {
+            control.set_failed(connection.cluster.now, &[FailedBackends::default()]);
+        }
+        connection.run(5 * STEP, End::Silent, End::Silent);
+        assert_eq!(connection.server_probes, usize::from(was_unreachable));
+        let answer = connection.cluster.segment(1, connection.reply, ACK, SERVER + 1, connection.client_end);
+        let reset = answer.to_client.or(answer.to_server).expect("a RST");
+        assert_eq!((reset.key, reset.tcp_sequence), (connection.reply.reversed(), connection.client_end));
+        assert_ne!(reset.tcp_flags() & RST, 0);
+    }
+}

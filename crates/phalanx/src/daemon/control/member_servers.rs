@@ -187,7 +187,7 @@ impl MemberServers {
                 priority: settings.priority.of(&file.member.name, file.member.address),
                 preempt: settings.preempt,
                 group: settings.group.clone(),
-                takeover_delay: settings.takeover_delay,
+                takeover_delay: service.takeover_delay(&file.hooks),
             })
         };
         on_members(services).filter_map(describe).collect()

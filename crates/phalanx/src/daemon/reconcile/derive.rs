@@ -9,7 +9,7 @@ use phalanx_advertise::{Placements, Restriction};
 use phalanx_config::{CacheMode, Config};
 use phalanx_control::overrides::Overrides;
 use phalanx_forwarder::Block;
-use phalanx_membership::{CatalogSummary, Digest, Metadata, SharedSettings};
+use phalanx_membership::{CatalogSummary, Digest, Metadata, Release, SharedSettings};
 use phalanx_services::placements::{placements, restrictions};
 use phalanx_services::{Configured, Effective};
 use phalanx_verdicts::{Services, Verdicts};
@@ -96,7 +96,8 @@ pub(super) fn derive(
     // servers.
     let join_wait = selection.backends.awaits_first_results
         || inputs.offered_servers.awaits_offers
-        || inputs.has_new_servers();
+        || inputs.has_new_servers()
+        || inputs.has_other_defaults();
     let metadata = metadata(&overlay, inputs);
     Desired { overlay, selection, join_wait, metadata }
 }
@@ -115,6 +116,7 @@ impl Configuration {
             Arc::clone(&sources.applied),
             Arc::clone(&sources.kubernetes),
             &sources.suspended,
+            if sources.has_previous_release { Release::V0_9 } else { Release::V0_10 },
         )
         .with_peer_servers(file, Arc::clone(&sources.peer_servers));
         Self {

@@ -23,6 +23,8 @@ pub(in crate::daemon) struct Inputs {
     /// The addresses of the members that are confirmed dead.
     pub(in crate::daemon) lost: Vec<IpAddr>,
     pub(in crate::daemon) view: Arc<View>,
+    /// A member of any site runs version 0.9. This is in force once a reload has made it part of the [`Sources`].
+    pub(in crate::daemon) has_previous_release: bool,
     pub(in crate::daemon) offered_servers: OfferedServers,
     /// Advances when the verdicts ask for a new selection. A rebuild reads the results of the checks when it begins, so that
     /// many changes share one.
@@ -100,11 +102,17 @@ impl Inputs {
             overrides,
             lost: Vec::new(),
             view: Arc::default(),
+            has_previous_release: false,
             health: Revision::default(),
             observations: Revision::default(),
             ticks: Revision::default(),
             own,
         }
+    }
+
+    /// Returns true if the services in force have the defaults of another release than the peers use.
+    pub(super) fn has_other_defaults(&self) -> bool {
+        self.has_previous_release != self.sources.has_previous_release
     }
 
     /// Returns true if the peers' servers differ from those in force.

@@ -38,6 +38,8 @@ pub(super) struct Rebuilds {
     waiting: Vec<Reply>,
     /// The peers' servers that the forwarder has refused. Only the next reload tries them again.
     refused_servers: Option<Arc<PeerServers>>,
+    /// The value of [`Sources::has_previous_release`] in that refused rebuild.
+    refused_release: bool,
     outcomes: VecDeque<ReloadOutcome>,
     replies: Vec<(Reply, Result<(), String>)>,
 }
@@ -54,7 +56,8 @@ struct Rebuild {
 /// Why a rebuild runs. Each also includes the latest health and overrides, and each reload the peers' servers.
 enum Cause {
     Backends,
-    PeerServers,
+    /// The peers' servers, or their release.
+    Peers,
     /// The catalog, Kubernetes or a suspension.
     Services(Reply),
     File {
@@ -101,8 +104,9 @@ impl Reconciler {
             self.rebuilds.replies.extend(waiting.into_iter().map(|reply| (reply, Ok(()))));
         } else {
             // The same servers would otherwise start another rebuild at once.
-            if matches!(cause, Cause::PeerServers) {
+            if matches!(cause, Cause::Peers) {
                 self.rebuilds.refused_servers = Some(Arc::clone(&sources.peer_servers));
+                self.rebuilds.refused_release = sources.has_previous_release;
             }
             // The overrides are not in force yet, so their clients wait for the next rebuild.
             self.rebuilds.waiting.extend(waiting);
@@ -136,15 +140,15 @@ impl Reconciler {
                 }
             };
             match self.inputs.sources.with(new, &self.inputs.view) {
-                Ok(sources) => (cause, self.with_latest_servers(sources)),
+                Ok(sources) => (cause, self.with_latest_of_peers(sources)),
                 Err(error) => {
                     self.rebuilds.conclude(cause, Err(format!("{error:#}")));
                     // The refusal must be reported, and another reload may be waiting.
                     return self.poll_change(now, verdicts);
                 }
             }
-        } else if self.has_untried_servers() {
-            (Cause::PeerServers, self.with_latest_servers(Sources::clone(&self.inputs.sources)))
+        } else if self.has_untried_change_of_peers() {
+            (Cause::Peers, self.with_latest_of_peers(Sources::clone(&self.inputs.sources)))
         } else if self.desired.selection.is_outdated(now, &self.desired.overlay, &self.inputs) {
             (Cause::Backends, Arc::clone(&self.inputs.sources))
         } else {
@@ -161,15 +165,21 @@ impl Reconciler {
         Some(prepare)
     }
 
-    /// Whether the peers offer other servers than those in force, and the forwarder has not refused them yet.
-    fn has_untried_servers(&self) -> bool {
+    /// Whether the peers' servers or defaults differ from those in force, and the forwarder has not refused them yet.
+    fn has_untried_change_of_peers(&self) -> bool {
         let refused = self.rebuilds.refused_servers.as_ref();
-        self.inputs.has_new_servers()
-            && refused.is_none_or(|refused| !Arc::ptr_eq(refused, &self.inputs.offered_servers.servers))
+        let is_refused = refused
+            .is_some_and(|refused| Arc::ptr_eq(refused, &self.inputs.offered_servers.servers))
+            && self.rebuilds.refused_release == self.inputs.has_previous_release;
+        (self.inputs.has_new_servers() || self.inputs.has_other_defaults()) && !is_refused
     }
 
-    fn with_latest_servers(&self, sources: Sources) -> Arc<Sources> {
-        Arc::new(Sources { peer_servers: Arc::clone(&self.inputs.offered_servers.servers), ..sources })
+    fn with_latest_of_peers(&self, sources: Sources) -> Arc<Sources> {
+        Arc::new(Sources {
+            peer_servers: Arc::clone(&self.inputs.offered_servers.servers),
+            has_previous_release: self.inputs.has_previous_release,
+            ..sources
+        })
     }
 }
 
@@ -189,7 +199,7 @@ impl Rebuilds {
     /// Queues the report and the reply for the end of a rebuild.
     fn conclude(&mut self, cause: Cause, result: Result<(), String>) {
         match cause {
-            Cause::Backends | Cause::PeerServers => {}
+            Cause::Backends | Cause::Peers => {}
             Cause::Services(reply) => self.replies.push((reply, result)),
             Cause::File { reply, needs_restart } => {
                 self.outcomes.push_back(match &result {

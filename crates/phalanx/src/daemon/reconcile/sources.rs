@@ -25,6 +25,8 @@ pub(in crate::daemon) struct Sources {
     pub(super) peer_servers: Arc<PeerServers>,
     /// The services of the other sources that the member leaves out.
     pub(in crate::daemon) suspended: Suspended,
+    /// The services have the defaults of version 0.9. See [`Inputs::has_previous_release`](super::Inputs).
+    pub(super) has_previous_release: bool,
 }
 
 /// The new contents of one source.
@@ -51,6 +53,7 @@ impl Sources {
             kubernetes,
             peer_servers: Arc::default(),
             suspended: Suspended::default(),
+            has_previous_release: false,
         })
     }
 

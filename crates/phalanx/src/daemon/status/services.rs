@@ -56,6 +56,7 @@ impl Source {
                     drain: backend.drain,
                     removed: false,
                     spare: backend.spare,
+                    standby: status.is_on_standby(service, backend),
                     health: health(&id),
                     awaits_check: matches!(
                         status.health.get(key, id),

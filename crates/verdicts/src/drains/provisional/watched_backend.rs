@@ -19,7 +19,7 @@ const COUNT_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct WatchedBackend {
-    /// `None` unless the service has `on_recovery = "manual"`, and the backend has a check.
+    /// `None` unless the service drains failed backends, and the backend has a check.
     settings: Option<Settings>,
     pub(super) healthy_since: Option<Instant>,
     is_usable: bool,
@@ -210,7 +210,7 @@ impl WatchedBackend {
 
 impl Settings {
     fn of(service: &ServiceSpec, backend: &BackendSpec) -> Option<Self> {
-        let check = service.health_of(backend).filter(|_| service.has_manual_recovery())?;
+        let check = service.health_of(backend).filter(|_| service.drains_failed_backends())?;
         Some(Self {
             route: route(service, backend),
             site: backend.site.clone(),

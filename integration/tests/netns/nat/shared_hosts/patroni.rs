@@ -201,7 +201,7 @@ fn recipe_survives_a_switchover_and_power_losses() {
     start_members(&mut site);
     let mut databases = [1, 2, 3].map(|id| Some(Database::start(&site, id, directory.path())));
     let services = directory.path().join("db.toml");
-    std::fs::write(&services, block(PAGE, "single_primary")).unwrap();
+    std::fs::write(&services, block(PAGE, "primary_only")).unwrap();
     site.daemons.run_ok(1, &["apply", services.to_str().unwrap()]);
     let first = primary(&site, None);
     until_complete(&site, first);

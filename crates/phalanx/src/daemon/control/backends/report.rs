@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use phalanx_admin::{ChangeLevel, Event};
-use phalanx_config::ServiceSpec;
+use phalanx_config::{OnRecovery, ServiceSpec};
 use phalanx_control::overrides::{Cause, Overrides, Subject};
 use phalanx_forwarder::BackendKey;
 use phalanx_status::history::event;
@@ -133,6 +133,7 @@ impl Report {
                 conditions.push(condition!(about(Code::ServiceFailsOpen), Severity::Warning, "no healthy backend; failing open", detail, %service).critical_unless_brief());
             } else if health.uses_spares(key)
                 && !expects_vacancy(spec)
+                && !has_regular_standby(spec, health)
                 && health.usable(spec).weights.iter().any(|weight| *weight > 0)
             {
                 let detail = format!(
@@ -150,9 +151,14 @@ impl Report {
         }
         for (subject, set) in overrides.active(now).filter(|(_, set)| set.cause() == Some(Cause::Failure)) {
             let Subject::Backend(key, backend) = subject else { continue };
-            // An override outlasts the removal of its backend, which is then no problem any more.
+            // An override outlasts the removal of its backend, which is then no problem any more. With `stay`, members lift the
+            // drain by themselves.
             if !services.iter().any(|service| {
-                service.key() == *key && service.backends.iter().any(|one| one.key() == *backend)
+                service.key() == *key
+                    && service
+                        .backends
+                        .iter()
+                        .any(|one| one.key() == *backend && service.recovery_of(one) != OnRecovery::Stay)
             }) {
                 continue;
             }
@@ -172,6 +178,15 @@ impl Report {
         }
         self.reporter.report(now, conditions);
     }
+}
+
+/// Returns true if a regular backend works, and the spare is in use by the choice of `on_recovery = "stay"`.
+fn has_regular_standby(service: &ServiceSpec, health: &HealthTable) -> bool {
+    service.backends.iter().any(|backend| {
+        !backend.spare
+            && service.recovery_of(backend) == OnRecovery::Stay
+            && health.is_usable(service.key(), service.backend_id(backend))
+    })
 }
 
 /// Words a finding of the verdicts as a problem for the operator.

@@ -32,6 +32,8 @@ impl ControlDriver {
     /// Combines the view of this member's site with the members of the others.
     pub(in crate::daemon::control) fn update_cluster(&mut self, site: &Arc<View>) {
         self.cluster = Arc::new(ClusterView::new(site, &self.remote));
+        self.state.inputs.has_previous_release =
+            self.cluster.members.iter().any(|member| member.predates(phalanx_membership::Release::V0_10));
         self.links.set_view(&self.cluster, self.state.file().member.id);
         self.known_members.set_view(&self.cluster);
         self.update_peers(Arc::clone(site));

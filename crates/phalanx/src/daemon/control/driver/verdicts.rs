@@ -41,6 +41,7 @@ impl ControlDriver {
             match output {
                 Output::Reselect => self.state.inputs.health.advance(),
                 Output::EndEvictions(failed) => self.core.end_evictions(&failed),
+                Output::Withhold(services) => self.core.withhold(now, &services),
                 Output::Changed(change) => self.backends.unreported.push(change),
                 Output::CheckNow(key) => self.backends.checks.check_now(&key),
                 Output::RestartChecks => self.backends.checks.restart(),

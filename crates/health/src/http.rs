@@ -59,7 +59,9 @@ pub(crate) async fn request<S: AsyncRead + AsyncWrite + Unpin>(
     let target = path.split_once('#').map_or(path, |(target, _)| target);
     let fields =
         concat!("\r\nuser-agent: phalanx/", env!("CARGO_PKG_VERSION"), "\r\nconnection: close\r\n\r\n");
-    let text = [method.as_str(), " ", target, " HTTP/1.1\r\nhost: ", host, fields].concat();
+    // Servers may refuse a POST without a length, even if it has no content (RFC 9110 §8.6).
+    let length = if method == HttpMethod::Post { "\r\ncontent-length: 0" } else { "" };
+    let text = [method.as_str(), " ", target, " HTTP/1.1\r\nhost: ", host, length, fields].concat();
     // A database's status agent often responds as soon as it accepts a connection, and may then reset it. So a failed write
     // fails no check: the reads yield what has arrived, and then fail or end.
     if stream.write_all(text.as_bytes()).await.is_ok() {
@@ -166,8 +168,10 @@ fn parse_header(bytes: &[u8], method: HttpMethod) -> io::Result<Option<(usize, u
     }
     let mut fields = [httparse::EMPTY_HEADER; MAX_FIELDS];
     let mut header = httparse::Response::new(&mut fields);
-    // A client must accept folded lines, and spaces before a colon are a common mistake (RFC 9112 §5.1 and §5.2).
+    // A client must accept folded lines. Further spaces in the status line or before a colon are common mistakes (RFC 9112
+    // §4, §5.1 and §5.2).
     let parsed = httparse::ParserConfig::default()
+        .allow_multiple_spaces_in_response_status_delimiters(true)
         .allow_obsolete_multiline_headers_in_responses(true)
         .allow_spaces_after_header_name_in_responses(true)
         .parse_response(&mut header, bytes)
@@ -265,6 +269,8 @@ mod tests {
             (Get, "200 OK\r\nContent-Length: 2\r\n\r\nokay", "200 ok"),
             (Get, "200 OK\ncontent-length: 2, 2\n\nok", "200 ok"),
             (Get, "200\r\n\r\nok", "200 ok"),
+            (Get, " 200  OK\r\n\r\nok", "200 ok"),
+            (Get, " 503 Busy\r\n\r\nno", "503 no"),
             (Get, "200 OK\r\nx: a\r\n\tb\r\ncontent-length:\r\n 2\r\n\r\nokay", "200 ok"),
             (Get, "200 OK\r\ncontent-length : 2\r\n\r\nokay", "200 ok"),
             (Get, "200 OK\r\ncontent-length: 2\r\ncontent-length: 3\r\n\r\nok", "invalid content-length"),
@@ -330,13 +336,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn request_has_the_method() {
+    async fn request_has_the_method_and_only_a_post_has_a_length() {
         for method in HttpMethod::ALL {
             let (address, request) = server(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
             let stream = TcpStream::connect(address).await.unwrap();
             super::request(stream, method, "h", "/up#part").await.unwrap();
             let request = request.await.unwrap();
             assert!(request.starts_with(&format!("{} /up HTTP/1.1\r\n", method.as_str())), "{request}");
+            assert_eq!(
+                request.contains("\r\ncontent-length: 0\r\n"),
+                method == HttpMethod::Post,
+                "{request}"
+            );
         }
     }
 

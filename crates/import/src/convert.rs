@@ -1,18 +1,19 @@
 //! Converts IPVS virtual servers to services.
 
+use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
 use phalanx_config::{
     Affinity, Balance, CheckProtocol, CheckTarget, ForwardingMethod, GUE_PORT, HealthDefinition,
-    MAX_AFFINITY_TIMEOUT, MAX_WEIGHT, Protocol, shown,
+    MAX_AFFINITY_TIMEOUT, MAX_WEIGHT, Protocol, Spares, shown,
 };
 
 use crate::definition::{self, duration};
 use crate::ipvs::{Check, Director, Frontend, Method, Ports, RealServer, VirtualServer};
 use crate::limits::{self, MAX_CHECK_BYTES, MAX_ENTRIES, MAX_SERVICES};
-use crate::notes::{At, Location, Notes, Refusal};
+use crate::notes::{At, Location, Notes, Obstacle, Refusal};
 use crate::service::{Backend, Service};
 use crate::{Options, gateway};
 
@@ -25,15 +26,24 @@ pub(crate) fn services(
     let mut sockets = HashMap::new();
     let mut nat_backends = HashMap::new();
     for server in &director.virtual_servers {
-        for At { value: (address, ports), location } in frontends(server, options, notes) {
+        let frontends = frontends(server, options, notes);
+        let obstacle = obstacle(server, &frontends.iter().map(|at| at.value.0).collect());
+        for At { value: (address, ports), location } in frontends {
             entries += 1 + server.real_servers.len();
             let checks = server.real_servers.iter().filter_map(|real| real.check.as_ref());
             check_bytes += checks.map(|check| definition::size(&check.value.settings)).sum::<usize>();
             limits::check(services.len() + 1, MAX_SERVICES, "services", &location)?;
             limits::check(entries, MAX_ENTRIES, "services and backends", &location)?;
             limits::check(check_bytes, MAX_CHECK_BYTES, "bytes of health checks", &location)?;
+            let key = (address, ports, server.protocol);
+            if let Some(obstacle) = &obstacle {
+                let what = format!("the virtual server of line {}", server.location.line);
+                notes.lost(&obstacle.location, what, &obstacle.value);
+                sockets.entry(key).or_insert(location);
+                continue;
+            }
             let mut service = service(server, location, address, ports, options.previous.is_some(), notes);
-            let (name, key) = (service.name(), (address, ports, server.protocol));
+            let name = service.name();
             if let Some(first) = sockets.get(&key) {
                 notes.lost(
                     &service.location,
@@ -51,8 +61,8 @@ pub(crate) fn services(
                 claim_nat_backends(&mut service, &mut nat_backends, notes);
                 gateway::assign(&mut service, &director.floating, notes);
             }
-            if service.backends.is_empty() && !server.real_servers.is_empty() {
-                notes.lost(&service.location, format!("service {name}"), "none of its backends is left");
+            if let Err(why) = service.require_servers() {
+                notes.lost(&service.location, format!("service {name}"), why);
                 continue;
             }
             match (&options.previous, server.protocol) {
@@ -72,6 +82,71 @@ pub(crate) fn services(
         }
     }
     Ok(services)
+}
+
+/// Returns the reason why a virtual server cannot be imported.
+fn obstacle(server: &VirtualServer, vips: &HashSet<IpAddr>) -> Option<Obstacle> {
+    let At { value: scheduler, location } = &server.scheduler;
+    let in_use = server.real_servers.iter().filter(|real| !real.is_sorry_server && real.weight > 0);
+    let choice = match scheduler.as_str() {
+        _ if in_use.count() < 2 => None,
+        "rr" | "wrr" | "sh" | "mh" | "fo" | "lc" | "wlc" | "sed" | "nq" | "twos" => None,
+        "dh" | "lblc" | "lblcr" => Some("keeps a VIP on one server, which the input does not name"),
+        "ovf" => Some("fills one server after another"),
+        _ => Some("is unknown to the import"),
+    };
+    let of_scheduler = choice.map(|choice| {
+        location.with(format!(
+            "scheduler {} {choice}: in a copy, write fo for a primary with spares, or wrr for equal servers",
+            shown(scheduler)
+        ))
+    });
+    let of_check =
+        server.real_servers.iter().find_map(|real| real.foreign_check(|address| vips.contains(&address)));
+    let of_order = server.lost_check.clone().filter(|_| has_order(server));
+    server.obstacle.clone().or(of_scheduler).or(of_check).or(of_order)
+}
+
+/// Returns true if one server takes over from another.
+fn has_order(server: &VirtualServer) -> bool {
+    let reals = &server.real_servers;
+    reals.len() > 1 && (server.scheduler.value == "fo" || reals.iter().any(|real| real.is_sorry_server))
+}
+
+/// Removes each service for several ports that would get the packets of a virtual server that is left out.
+pub(crate) fn remove_catch_alls(
+    services: &mut Vec<Service>,
+    director: &Director,
+    options: &Options,
+    notes: &mut Notes,
+) {
+    let imported: HashSet<_> =
+        services.iter().map(|one| (one.settings.address, one.protocol(), one.ports)).collect();
+    let mut missing: HashMap<_, Vec<Ports>> = HashMap::new();
+    for server in &director.virtual_servers {
+        for At { value: (address, ports), .. } in frontends(server, options, &mut Notes::default()) {
+            if !imported.contains(&(address, server.protocol, ports)) {
+                missing.entry((address, server.protocol)).or_default().push(ports);
+            }
+        }
+    }
+    services.retain(|service| {
+        let is_covered = |ports: &&Ports| match **ports {
+            Ports::One(first) | Ports::Range(first, _) => {
+                service.ports.single().is_none() && service.ports.contains(first)
+            }
+            Ports::All => false,
+        };
+        let of_vip = missing.get(&(service.settings.address, service.protocol()));
+        let covered = of_vip.and_then(|all| all.iter().find(is_covered));
+        if let Some(ports) = covered {
+            let why = format!(
+                "its servers would get the clients of port {ports}, whose virtual server is left out"
+            );
+            notes.lost(&service.location, format!("service {}", service.name()), why);
+        }
+        covered.is_none()
+    });
 }
 
 /// Returns the number of services that there would be if nothing were left out.
@@ -138,6 +213,9 @@ fn service(
         definition::for_ports(server.protocol, ports, definition::template(address, forwarding));
     settings.gue_port = gue_port.filter(|port| *port != GUE_PORT);
     settings.idle_timeout = server.idle_timeout.as_ref().map(|at| duration(at.value));
+    let listed = server.real_servers.iter().filter(|real| !real.is_sorry_server).count();
+    let required_servers =
+        if server.scheduler.value == "fo" { listed + server.lost_real_servers } else { listed.min(1) };
     let mut service = Service {
         location,
         ports,
@@ -147,6 +225,8 @@ fn service(
         gateway_line: None,
         is_gateway_guessed: false,
         backends: Vec::new(),
+        has_order: has_order(server),
+        required_servers,
     };
     let mut seen = HashSet::new();
     for real in &server.real_servers {
@@ -166,7 +246,7 @@ fn service(
             notes.lost_server(&real.location, what, "the service already has it");
         }
     }
-    if server.real_servers.iter().all(|real| real.is_sorry_server) {
+    if listed == 0 {
         notes.review_traffic(
             &server.location,
             "there are no real servers, so add backends and set the method",
@@ -181,6 +261,16 @@ fn service(
     schedule(server, &mut service, has_takeover, notes);
     schedule_each_packet(server, &mut service, notes);
     scale_weights(&mut service, notes);
+    let regular = service.backends.iter().filter(|backend| !backend.is_spare).count();
+    if server.protocol == Protocol::Tcp && regular == 1 && service.backends.len() > 1 {
+        notes.changed(&server.location, definition::ONE_WRITER);
+    } else if let Some(sorry) = service.backends.iter().find(|backend| backend.is_sorry_server)
+        && server.protocol == Protocol::Tcp
+    {
+        let what =
+            "the sorry server becomes a spare, which keeps its connections when a regular backend returns";
+        notes.changed(&sorry.location, what);
+    }
     service
 }
 
@@ -229,6 +319,7 @@ fn backend(real: &RealServer, service: &Service, notes: &mut Notes) -> Backend {
         port,
         weight: real.weight,
         is_spare: real.is_sorry_server,
+        is_sorry_server: real.is_sorry_server,
         check,
     }
 }
@@ -260,8 +351,10 @@ fn obstacle_to_counting(service: &Service, has_takeover: bool) -> Option<&'stati
 /// Approximates the scheduler with weights, spares, affinity and least connections.
 fn schedule(server: &VirtualServer, service: &mut Service, has_takeover: bool, notes: &mut Notes) {
     let At { value: name, location } = &server.scheduler;
+    if name == "fo" {
+        return fail_over(service, location, notes);
+    }
     let obstacle = obstacle_to_counting(service, has_takeover);
-    let has_sorry_server = service.backends.iter().any(|backend| backend.is_spare);
     let mut regular: Vec<&mut Backend> =
         service.backends.iter_mut().filter(|backend| !backend.is_spare && backend.weight > 0).collect();
     let highest = regular.iter().map(|backend| backend.weight).max().unwrap_or_default();
@@ -280,24 +373,6 @@ fn schedule(server: &VirtualServer, service: &mut Service, has_takeover: bool, n
             note = Notes::rerouted;
             Some(becomes("client affinity, whose hash may give a client another backend than IPVS did"))
         }
-        "rr" | "wrr" | "sh" | "mh" => None,
-        "fo" => {
-            regular.iter_mut().for_each(|backend| backend.is_spare = true);
-            note = Notes::rerouted;
-            let ranks: HashSet<u32> = regular.iter().map(|backend| backend.weight).collect();
-            let order = if ranks.len() + usize::from(has_sorry_server) > 1 {
-                "; the order among the spares is lost, so they all get connections at the same time"
-            } else {
-                ""
-            };
-            Some(
-                becomes("hashing over the backends with the highest weight, and the others become spares")
-                    + order,
-            )
-        }
-        "dh" | "lblc" | "lblcr" => {
-            Some(becomes("weighted hashing, which does not keep a VIP on one backend"))
-        }
         "lc" | "wlc" | "sed" | "nq" | "twos" => match obstacle {
             Some(why) => Some(becomes(&format!("{hashing}, because {why}"))),
             None => {
@@ -306,7 +381,7 @@ fn schedule(server: &VirtualServer, service: &mut Service, has_takeover: bool, n
                 return notes.harmless(location, becomes("least connections"), why);
             }
         },
-        _ => Some(becomes(&format!("{hashing}, which does not count connections"))),
+        _ => None,
     };
     match difference.filter(|_| has_choice) {
         Some(what) => note(notes, location, what),
@@ -314,6 +389,25 @@ fn schedule(server: &VirtualServer, service: &mut Service, has_takeover: bool, n
             notes.harmless(location, becomes(hashing), "the backends keep their shares of the connections")
         }
     }
+}
+
+/// Converts the scheduler `fo`, which gives all connections to the usable server with the highest weight.
+fn fail_over(service: &mut Service, location: &Location, notes: &mut Notes) {
+    // Among equal weights, the server that was added last wins (`ip_vs_fo_schedule`, and `list_add_rcu` in ip_vs_ctl.c).
+    service.backends.reverse();
+    service.backends.sort_by_key(|backend| (backend.is_sorry_server, Reverse(backend.weight)));
+    let [first, second, ..] = &service.backends[..] else { return };
+    if first.weight == second.weight && !second.is_sorry_server {
+        let what = "of the servers with the highest weight, IPVS uses the one that was added last, and members the last \
+                    in the input: raise the weight of the one that has the connections now, and import again";
+        notes.review_traffic(location, what);
+    }
+    service.backends[1..].iter_mut().for_each(|backend| backend.is_spare = true);
+    service.settings.spares = Some(Spares::First);
+    notes.changed(
+        location,
+        "scheduler fo becomes one regular backend, and spares in the order of their weights",
+    );
 }
 
 fn persist(server: &VirtualServer, service: &mut Service, notes: &mut Notes) {

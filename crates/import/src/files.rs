@@ -5,6 +5,7 @@ use std::io::{self, Read};
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 
+use crate::lookup;
 use crate::notes::{Location, Refusal};
 
 /// The size of the largest input, in bytes. It is the limit of a configuration file.
@@ -30,6 +31,10 @@ pub trait Files {
     /// Returns the addresses of a host name.
     fn resolve(&self, _name: &str) -> io::Result<Vec<IpAddr>> {
         Err(io::ErrorKind::NotFound.into())
+    }
+    /// Returns the addresses of each host name.
+    fn resolve_all(&self, names: Vec<String>) -> Vec<io::Result<Vec<IpAddr>>> {
+        names.iter().map(|name| self.resolve(name)).collect()
     }
 }
 
@@ -72,6 +77,10 @@ impl Files for Disk {
 
     fn resolve(&self, name: &str) -> io::Result<Vec<IpAddr>> {
         Ok((name, 0).to_socket_addrs()?.map(|socket| socket.ip()).collect())
+    }
+
+    fn resolve_all(&self, names: Vec<String>) -> Vec<io::Result<Vec<IpAddr>>> {
+        lookup::all(names, |name| Self.resolve(name), lookup::PATIENCE)
     }
 }
 

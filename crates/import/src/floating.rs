@@ -14,7 +14,7 @@ use phalanx_config::{
 
 use crate::definition::{self, duration};
 use crate::ipvs::{Director, Frontend, Ports, Program, VirtualServer};
-use crate::notes::{At, Location, Notes, Refusal};
+use crate::notes::{At, Location, Notes, Obstacle, Refusal};
 use crate::validate::Validator;
 use crate::{Imported, Options, member, render};
 
@@ -29,14 +29,8 @@ pub(crate) struct Group {
     pub(crate) trackers: Vec<At<Tracker>>,
     pub(crate) hooks: Vec<At<Hook>>,
     pub(crate) instances: Vec<Instance>,
-}
-
-impl Group {
-    /// Returns true if a script runs when the addresses move. It may promote a replica, so the former server must lose
-    /// its clients.
-    pub(crate) fn has_hooks(&self) -> bool {
-        !self.hooks.is_empty() || self.instances.iter().any(|instance| !instance.hooks.is_empty())
-    }
+    /// A setting without a counterpart that may restrict the clients or choose the machine.
+    pub(crate) obstacle: Option<Obstacle>,
 }
 
 pub(crate) struct Instance {
@@ -125,16 +119,9 @@ pub(crate) fn import(
     let what = "stop keepalived on a machine before you start its member, which takes the packets for the addresses \
                 even without advertising them";
     notes.review_traffic(file, what);
-    if director.groups.iter().any(Group::has_hooks) {
-        let what = "an address with a notify script gets on_move = \"reset\", so a move ends its connections, as with \
-                    keepalived: for a proxy, remove that line to keep them";
-        notes.review(file, what);
-    }
-    if !director.groups.iter().all(Group::has_hooks) {
-        let what = "open connections stay on their machine's server when an address without a notify script moves, where \
-                    keepalived breaks them: for a database or a broker, set on_move = \"reset\"";
-        notes.changed(file, what);
-    }
+    let what = "each address gets on_move = \"reset\", so a move ends its connections, as with keepalived: for a proxy, \
+                write \"keep\" to keep them";
+    notes.review(file, what);
     if member.is_alone && !options.services_only {
         let what = format!(
             "the only seed is this host ({}): name all machines with --seeds, or each takes the VIP",
@@ -153,6 +140,8 @@ struct OwnPort {
     protocol: Protocol,
     ports: Ports,
     check: Option<HealthDefinition>,
+    /// Its check moves the VIP, so the VIP cannot be imported without it.
+    obstacle: Option<Obstacle>,
 }
 
 struct Output<'a> {
@@ -193,18 +182,41 @@ impl Output<'_> {
                     check
                 });
                 let ports = if port == 0 { Ports::All } else { Ports::One(port) };
+                // A real server on a loopback address does not show the machine's other addresses.
+                let foreign_check = real.foreign_check(|other| {
+                    other == address || other.is_loopback() || real.address.is_loopback()
+                });
                 found.push(OwnPort {
                     address: location.with(address),
                     protocol: server.protocol,
                     ports,
                     check,
+                    obstacle: server.obstacle.clone().or_else(|| server.lost_check.clone()).or(foreign_check),
                 });
             }
         }
         found
     }
 
+    /// Adds all sections of a group, or none.
     fn group(&mut self, group: &Group, own_ports: &[OwnPort], interfaces: &HashMap<IpAddr, String>) {
+        let length = self.body.len();
+        let keys = self.keys.clone();
+        let Err(obstacle) = self.try_group(group, own_ports, interfaces) else { return };
+        self.body.truncate(length);
+        self.keys = keys;
+        for address in group.instances.iter().flat_map(|instance| &instance.addresses) {
+            self.lose(&obstacle.location, &format!("address {}", address.value), &obstacle.value);
+        }
+    }
+
+    fn try_group(
+        &mut self,
+        group: &Group,
+        own_ports: &[OwnPort],
+        interfaces: &HashMap<IpAddr, String>,
+    ) -> Result<(), Obstacle> {
+        group.obstacle.clone().map_or(Ok(()), Err)?;
         let all: Vec<IpAddr> =
             group.instances.iter().flat_map(|one| &one.addresses).map(|at| at.value).collect();
         // Unlike an instance's name, the lowest address is the same in the files of all machines.
@@ -213,7 +225,7 @@ impl Output<'_> {
         for instance in &group.instances {
             let unweighted =
                 group.trackers.iter().chain(&instance.trackers).filter(|one| one.value.weight == 0);
-            let tracker = combined(unweighted.collect(), self.notes);
+            let tracker = combined(unweighted.collect(), self.notes)?;
             let mut first = None;
             for address in &instance.addresses {
                 let template = ServiceDefinition {
@@ -223,27 +235,32 @@ impl Output<'_> {
                     preempt: (!group.preempt).then_some(false),
                     group: leader.map(|leader| format!("with-{leader}").replace(':', "_")),
                     takeover_delay: Some(duration(group.takeover_delay)),
-                    on_move: group.has_hooks().then_some(OnMove::Reset),
+                    on_move: Some(OnMove::Reset),
                     interface: interfaces.get(&address.value).cloned(),
                     // In VRRP's state FAULT, a machine gives the address up even if no other takes it.
                     all_down: tracker.as_ref().map(|_| AllDown::Withdraw),
                     health: tracker.as_ref().map(Tracker::as_check),
                     ..definition::template(address.value, ForwardingMethod::L2)
                 };
-                if self.address(&address.location, &template, own_ports) {
+                if self.address(&address.location, &template, own_ports)? {
                     first.get_or_insert(address.value);
                 }
             }
-            self.hooks(&instance.hooks, first);
-            self.trackers(&instance.trackers, first);
+            self.hooks(&instance.hooks, first)?;
+            self.trackers(&instance.trackers, first)?;
             first_of_group = first_of_group.or(first);
         }
-        self.hooks(&group.hooks, first_of_group);
-        self.trackers(&group.trackers, first_of_group);
+        self.hooks(&group.hooks, first_of_group)?;
+        self.trackers(&group.trackers, first_of_group)
     }
 
     /// Adds the services of an address, and returns true if it has any.
-    fn address(&mut self, location: &Location, template: &ServiceDefinition, own_ports: &[OwnPort]) -> bool {
+    fn address(
+        &mut self,
+        location: &Location,
+        template: &ServiceDefinition,
+        own_ports: &[OwnPort],
+    ) -> Result<bool, Obstacle> {
         let address = template.address;
         let problem = if self.keys.contains(&(address, Protocol::Tcp, Ports::All)) {
             Some("an earlier line has it".to_owned())
@@ -252,9 +269,10 @@ impl Output<'_> {
         };
         if let Some(why) = problem {
             self.lose(location, &format!("address {address}"), &why);
-            return false;
+            return Ok(false);
         }
         for own in own_ports.iter().filter(|own| own.address.value == address) {
+            own.obstacle.clone().map_or(Ok(()), Err)?;
             let location = &own.address.location;
             let mut template = template.clone();
             if own.check.is_some() {
@@ -263,6 +281,9 @@ impl Output<'_> {
             }
             match self.validator.document(&text(location, own.protocol, own.ports, &template)) {
                 Ok(_) => self.add(location, own.protocol, own.ports, &template),
+                Err(why) if own.check.is_some() => {
+                    return Err(location.with(format!("its virtual server: {why}")));
+                }
                 Err(why) => self.lose(location, "the virtual server", &why),
             }
         }
@@ -271,7 +292,7 @@ impl Output<'_> {
         let what = "the address carries only TCP, UDP and ping, and is on lo on every member: a program or script that looks \
                     for it there cannot tell the active machine";
         self.notes.review(location, what);
-        true
+        Ok(true)
     }
 
     fn add(&mut self, location: &Location, protocol: Protocol, ports: Ports, template: &ServiceDefinition) {
@@ -288,29 +309,32 @@ impl Output<'_> {
     }
 
     /// keepalived runs a script once for all addresses of its block, so its hook follows only `first`.
-    fn hooks(&mut self, hooks: &[At<Hook>], first: Option<IpAddr>) {
-        for hook in hooks {
-            self.section(&hook.location, "hook", first.map(|address| render::hook(hook, address)));
-        }
+    fn hooks(&mut self, hooks: &[At<Hook>], first: Option<IpAddr>) -> Result<(), Obstacle> {
+        hooks.iter().try_for_each(|hook| {
+            self.section(&hook.location, "hook", first.map(|address| render::hook(hook, address)))
+        })
     }
 
     /// Adds the scripts that have a weight. The address `first` stands for its group.
-    fn trackers(&mut self, trackers: &[At<Tracker>], first: Option<IpAddr>) {
+    fn trackers(&mut self, trackers: &[At<Tracker>], first: Option<IpAddr>) -> Result<(), Obstacle> {
         for tracker in trackers.iter().filter(|tracker| tracker.value.weight != 0) {
             let text = first.map(|address| render::tracker(tracker, address));
-            self.section(&tracker.location, "tracker", text);
+            self.section(&tracker.location, "tracker", text)?;
         }
+        Ok(())
     }
 
-    fn section(&mut self, location: &Location, kind: &str, text: Option<String>) {
-        let text = text.ok_or_else(|| "none of its addresses is left".to_owned());
-        match text.and_then(|text| self.validator.document(&text).map(|_| text)) {
-            Ok(text) => self.body += &text,
-            Err(why) => self.notes.lost(location, "the script", why),
-        }
+    fn section(&mut self, location: &Location, kind: &str, text: Option<String>) -> Result<(), Obstacle> {
+        let Some(text) = text else {
+            self.notes.lost(location, "the script", "none of its addresses is left");
+            return Ok(());
+        };
+        self.validator.document(&text).map_err(|why| location.with(format!("its script: {why}")))?;
+        self.body += &text;
         if self.services_only {
             self.notes.review(location, format!("only the configuration file can have a {kind}"));
         }
+        Ok(())
     }
 
     fn lose(&mut self, location: &Location, what: &str, why: &str) {
@@ -339,18 +363,14 @@ fn text(location: &Location, protocol: Protocol, ports: Ports, template: &Servic
 }
 
 /// Returns one script that passes if all of `trackers` do.
-fn combined(mut trackers: Vec<&At<Tracker>>, notes: &mut Notes) -> Option<Tracker> {
+fn combined(mut trackers: Vec<&At<Tracker>>, notes: &mut Notes) -> Result<Option<Tracker>, Obstacle> {
     trackers.sort_by_key(|tracker| tracker.value.suits_any_user);
-    let mut all = trackers.first()?.value.clone();
-    trackers.retain(|At { value: tracker, location }| {
-        let fits = tracker.suits_any_user || tracker.program.run_as == all.program.run_as;
-        if !fits {
-            let why =
-                "an instance's scripts without a weight become one check, which has the user of the first";
-            notes.lost(location, "the script", why);
-        }
-        fits
-    });
+    let Some(mut all) = trackers.first().map(|first| first.value.clone()) else { return Ok(None) };
+    let fits = |tracker: &Tracker| tracker.suits_any_user || tracker.program.run_as == all.program.run_as;
+    if let Some(other) = trackers.iter().find(|tracker| !fits(&tracker.value)) {
+        let why = "an instance's scripts without a weight become one check, so they need the same user";
+        return Err(other.location.with(why.to_owned()));
+    }
     if !all.suits_any_user {
         let what = "if the script passes only on a primary, set primary_only = true in its services, or the other machines \
                     count as problems and `phalanx wait --safe` never ends";
@@ -369,7 +389,7 @@ fn combined(mut trackers: Vec<&At<Tracker>>, notes: &mut Notes) -> Option<Tracke
             trackers.iter().map(|one| shell_words(&one.value.program.command)).collect();
         all.program.command = shell(commands.join(" && "));
     }
-    Some(all)
+    Ok(Some(all))
 }
 
 /// Returns a command that has the shell run `script`.

@@ -15,7 +15,7 @@ use phalanx_config::Environment;
 
 use crate::files::{Files, MAX_BYTES};
 use crate::ipvs::Ports;
-use crate::notes::{At, Location, Notes, Refusal};
+use crate::notes::{Location, Notes, Obstacle, Refusal};
 use crate::validate::Validator;
 use crate::{Imported, Options, SecretFile, definition, limits, member, render};
 
@@ -30,6 +30,7 @@ mod http_check;
 mod keywords;
 mod listeners;
 mod names;
+mod plain_http;
 mod pool;
 mod probe;
 mod proxies;
@@ -47,9 +48,6 @@ mod words;
 
 use convert::Converted;
 pub(crate) use sections::is_haproxy;
-
-/// The reason why a section is left out, at the line that causes it.
-type Obstacle = At<String>;
 
 /// `texts` has at least one file.
 pub(crate) fn import(
@@ -69,7 +67,9 @@ pub(crate) fn import(
     let proxies = proxies::Proxies::read(&sections, options.http_as_tcp)?;
     let mut director = vips::director(options, files, host, notes)?;
     let directory = options.key_file.parent().unwrap_or(Path::new(""));
-    let mut converted = convert::services(&proxies, &vips::all(&director, options), directory, files, notes)?;
+    let resolver = resolver::Resolver::new(&proxies, files, options);
+    let mut converted =
+        convert::services(&proxies, &vips::all(&director, options), directory, files, resolver, notes)?;
     let nothing =
         || file.refuse("no frontend or listen section can be imported; the notes above give the reasons");
     if converted.services.is_empty() {

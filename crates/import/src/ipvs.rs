@@ -8,7 +8,7 @@ use std::time::Duration;
 use phalanx_config::{CheckProtocol, HealthDefinition, Protocol, RunAs};
 
 use crate::floating::Group;
-use crate::notes::{At, Location};
+use crate::notes::{At, Location, Obstacle};
 
 #[derive(Default)]
 pub(crate) struct Director {
@@ -49,6 +49,13 @@ pub(crate) struct VirtualServer {
     pub(crate) one_packet: Option<Location>,
     pub(crate) idle_timeout: Option<At<Duration>>,
     pub(crate) real_servers: Vec<RealServer>,
+    /// The number of real servers that were left out while reading.
+    pub(crate) lost_real_servers: usize,
+    /// A setting without a counterpart that may restrict the clients or choose the servers.
+    pub(crate) obstacle: Option<Obstacle>,
+    /// A real server's only check, if it has no counterpart but only shows that the server is alive. That is an obstacle
+    /// unless the servers are equal.
+    pub(crate) lost_check: Option<Obstacle>,
 }
 
 impl VirtualServer {
@@ -69,6 +76,9 @@ impl VirtualServer {
             one_packet: None,
             idle_timeout: None,
             real_servers: Vec::new(),
+            lost_real_servers: 0,
+            obstacle: None,
+            lost_check: None,
         }
     }
 }
@@ -92,6 +102,24 @@ pub(crate) struct RealServer {
     pub(crate) is_sorry_server: bool,
     pub(crate) check: Option<At<Check>>,
 }
+
+impl RealServer {
+    /// Returns an obstacle if the check goes to another host. `is_own` accepts further addresses of this server.
+    pub(crate) fn foreign_check(&self, is_own: impl Fn(IpAddr) -> bool) -> Option<Obstacle> {
+        let At { value: check, location } = self.check.as_ref()?;
+        check.address.filter(|address| *address != self.address && !is_own(*address))?;
+        // A mail server's greeting tells no role.
+        let is_smtp = check.settings.expect.as_deref() == Some(SMTP_GREETING);
+        (!is_smtp).then(|| {
+            location.with(
+                "its check goes to another address than the server's, which needs a script check".to_owned(),
+            )
+        })
+    }
+}
+
+/// The text that an `SMTP_CHECK` expects.
+pub(crate) const SMTP_GREETING: &str = "220 ";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Method {

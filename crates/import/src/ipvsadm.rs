@@ -188,6 +188,14 @@ impl Reader<'_> {
 
     fn add_server(&mut self, rule: &mut Rule<'_>, location: &Location) -> Result<(), String> {
         let index = *self.indexes.get(&self.service(rule)?).ok_or("no earlier line adds its service")?;
+        let real = self.real_server(rule, location);
+        let server = &mut self.servers[index];
+        server.lost_real_servers += usize::from(real.is_err());
+        server.real_servers.push(real?);
+        Ok(())
+    }
+
+    fn real_server(&self, rule: &mut Rule<'_>, location: &Location) -> Result<RealServer, String> {
         let (address, port) = self.socket(rule.value("--real-server").ok_or("it has no address (-r)")?)?;
         let method = if rule.flag("--masquerading") {
             Method::Nat
@@ -201,10 +209,7 @@ impl Reader<'_> {
         };
         let weight = rule.parsed("--weight", ipvs::parse_number)?.unwrap_or(1);
         let location = location.clone();
-        let real =
-            RealServer { location, address, port, weight, method, is_sorry_server: false, check: None };
-        self.servers[index].real_servers.push(real);
-        Ok(())
+        Ok(RealServer { location, address, port, weight, method, is_sorry_server: false, check: None })
     }
 
     fn service(&self, rule: &mut Rule<'_>) -> Result<(Frontend, Protocol), String> {

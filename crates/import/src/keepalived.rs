@@ -13,7 +13,7 @@ use phalanx_config::Environment;
 
 use crate::files::Files;
 use crate::ipvs::{self, Director};
-use crate::notes::{At, Location, Notes, Refusal};
+use crate::notes::{At, Location, Notes, Obstacle, Refusal};
 use crate::{Options, floating, limits};
 
 mod checks;
@@ -22,6 +22,7 @@ mod frontends;
 pub(crate) mod http_check;
 mod includes;
 mod instances;
+mod keywords;
 mod loops;
 mod notify;
 mod parser;
@@ -62,6 +63,7 @@ pub(crate) fn read(
         default_user: Ok(None),
         is_on_members: false,
         refusal: None,
+        obstacle: None,
     };
     reader.default_user = users::default(&root, host, &mut reader);
     let mut director = Director::default();
@@ -74,6 +76,10 @@ pub(crate) fn read(
         limits::check(count, limits::MAX_ADDRESSES_ON_MEMBERS, "floating addresses", &file)?;
         director.floating.iter_mut().for_each(|floating| floating.is_vip = true);
         director.groups = instances::read(&root, instances, &mut reader);
+    }
+    if let Some(obstacle) = unused::namespace(&root) {
+        director.virtual_servers.iter_mut().for_each(|server| server.obstacle = Some(obstacle.clone()));
+        director.groups.iter_mut().for_each(|group| group.obstacle = Some(obstacle.clone()));
     }
     unused::note(&root, &mut reader);
     reader.refusal.map_or(Ok(director), Err)
@@ -90,6 +96,22 @@ struct Reader<'a> {
     is_on_members: bool,
     /// The first template variable where a value is needed. It ends the import.
     refusal: Option<Refusal>,
+    /// The first obstacle in the virtual server or the VRRP instance that is being read.
+    obstacle: Option<Obstacle>,
+}
+
+/// The reason why a checker or a script is not converted.
+#[derive(Clone, Copy)]
+enum Unconverted {
+    /// keepalived does not run it either.
+    Ignored(&'static str),
+    Lost(&'static str),
+}
+
+impl From<&'static str> for Unconverted {
+    fn from(why: &'static str) -> Self {
+        Self::Lost(why)
+    }
 }
 
 impl Reader<'_> {
@@ -162,6 +184,21 @@ impl Reader<'_> {
         self.refuse_if(entry.has_variable(), entry);
         self.notes.lost(&entry.location, entry.label(), why);
         entry.dismiss();
+    }
+
+    /// Leaves out the section of a statement that has no counterpart, and may restrict its clients or choose its servers.
+    fn obstruct(&mut self, statement: &Statement, why: &str) {
+        self.obstacle.get_or_insert_with(|| statement.obstacle(why));
+        statement.dismiss();
+    }
+
+    /// Handles a script of a VRRP instance that is not converted.
+    fn lose_script(&mut self, statement: &Statement, reason: Unconverted) {
+        self.refuse_if(statement.has_variable(), statement);
+        match reason {
+            Unconverted::Ignored(why) => self.leave_out_entry(statement, why),
+            Unconverted::Lost(why) => self.obstruct(statement, why),
+        }
     }
 
     fn note_left_out(&mut self, statement: &Statement, why: &str) {

@@ -9,8 +9,11 @@
 //! Where the machines run the servers themselves, `floating` takes the place of `convert`. `haproxy` has its own steps up to
 //! `member`.
 //!
-//! Three rules hold for every input:
+//! Four rules hold for every input:
 //!
+//! - A section is left out, with its reason, unless everything that restricts its clients or chooses its servers is
+//!   converted. Exempt are the balancing among equal servers, a check that only shows that such servers are alive, limits
+//!   and timeouts.
 //! - The configuration reader accepts the output on the given host, because it has judged every part of it.
 //! - Whatever was changed or left out has a [`Note`]. The readers fill in the defaults of keepalived and `ipvsadm`, so
 //!   that also holds for behaviour that no line of the input mentions.
@@ -33,9 +36,11 @@ mod ipvs;
 mod ipvsadm;
 mod keepalived;
 mod limits;
+mod lookup;
 mod member;
 mod notes;
 mod render;
+mod role;
 mod service;
 #[cfg(test)]
 mod tests;
@@ -92,6 +97,8 @@ pub struct Options {
     pub variables: BTreeMap<String, String>,
     /// HAProxy only: the sockets on which this host's servers listen.
     pub listeners: BTreeSet<(SocketAddr, Protocol)>,
+    /// Receives a line of text before a step that may take seconds.
+    pub report_progress: Option<fn(&str)>,
 }
 
 /// The load balancer that is being replaced.
@@ -254,9 +261,11 @@ fn import_director(
     }
     let validator = Validator::new(render::header(&member, options), host);
     services = validator.accepted(services, notes)?;
+    convert::remove_catch_alls(&mut services, &director, options, notes);
     if services.is_empty() {
         return Err(file.refuse("no virtual server can be imported; the notes above give the reasons"));
     }
+    services.iter().for_each(|service| role::note(service.role(), &service.location, notes));
     member::note_advertising(&director, &services, &member, &file, notes);
 
     let body: String = services.iter().map(Service::text).collect();

@@ -62,6 +62,9 @@ pub(crate) struct At<T> {
     pub(crate) location: Location,
 }
 
+/// The reason why a section is left out, at the line that causes it.
+pub(crate) type Obstacle = At<String>;
+
 /// How much a kind of note matters, from most to least.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Importance {

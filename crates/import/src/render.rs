@@ -13,7 +13,7 @@ use crate::notes::{At, Location};
 /// The order of the fields of a service or a backend. Any other field comes first, because the subsections must be last.
 const SERVICE_FIELDS: &str = "name address port protocol method source backends active priority preempt group takeover_delay \
     on_move interface gue_port gateway stateless allowed_sources denied_sources affinity affinity_prefix affinity_timeout \
-    balance idle_timeout slow_start retries all_down spares primary_only replicas_only may_be_empty log_connections previous \
+    balance idle_timeout mss slow_start retries all_down spares primary_only replicas_only may_be_empty log_connections previous \
     previous_method weight drain spare health backend";
 
 /// The order of the fields of a check.

@@ -3,12 +3,13 @@
 use std::net::IpAddr;
 
 use phalanx_config::{
-    BackendDefinition, CheckProtocol, ForwardingMethod, HealthDefinition, Protocol, ServiceDefinition,
+    BackendDefinition, CheckProtocol, DatabaseRole, ForwardingMethod, HealthDefinition, Protocol,
+    ServiceDefinition,
 };
 
 use crate::ipvs::Ports;
 use crate::notes::{At, Location, Notes};
-use crate::{definition, render};
+use crate::{definition, render, role};
 
 #[derive(Clone)]
 pub(crate) struct Service {
@@ -22,6 +23,10 @@ pub(crate) struct Service {
     /// True if the input does not show which floating address the backends route through.
     pub(crate) is_gateway_guessed: bool,
     pub(crate) backends: Vec<Backend>,
+    /// True if the servers are not equal: one takes over from another.
+    pub(crate) has_order: bool,
+    /// The fewest real servers without which a later server would take the clients of a missing one.
+    pub(crate) required_servers: usize,
 }
 
 #[derive(Clone)]
@@ -32,6 +37,7 @@ pub(crate) struct Backend {
     pub(crate) port: Option<u16>,
     pub(crate) weight: u32,
     pub(crate) is_spare: bool,
+    pub(crate) is_sorry_server: bool,
     pub(crate) check: Option<At<HealthDefinition>>,
 }
 
@@ -48,6 +54,23 @@ impl Service {
         self.settings.method == ForwardingMethod::Nat
     }
 
+    /// Fails if the service lacks too many of its backends.
+    pub(crate) fn require_servers(&self) -> Result<(), &'static str> {
+        match self.backends.iter().filter(|backend| !backend.is_sorry_server).count() {
+            count if count >= self.required_servers => Ok(()),
+            0 => Err("none of its real servers is left"),
+            _ => Err("another server would take the place of one that is left out"),
+        }
+    }
+
+    /// Returns the role that the checks select.
+    pub(crate) fn role(&self) -> Option<DatabaseRole> {
+        let checks = self.backends.iter().filter_map(|backend| {
+            Some((&backend.check.as_ref()?.value, backend.port.or(self.ports.single())))
+        });
+        role::of_checks(checks)
+    }
+
     /// Returns the service's sections.
     pub(crate) fn text(&self) -> String {
         let backends = self.backends.iter().map(|backend| BackendDefinition {
@@ -59,6 +82,7 @@ impl Service {
             ..Default::default()
         });
         let mut whole = self.settings.clone();
+        role::set(&mut whole, self.role());
         definition::set_backends(&mut whole, backends.collect());
         render::service(&self.location, &whole)
     }

@@ -13,9 +13,11 @@ mod defaults;
 mod floating;
 mod haproxy;
 mod hosts;
+mod keywords;
 mod large_input;
 mod mutations;
 mod notes;
+mod obstacles;
 mod passwords;
 mod scripts;
 mod services;
@@ -63,6 +65,18 @@ fn accepted_with(text: impl AsRef<[u8]>, options: &Options) -> Accepted {
 
 fn refusal(text: impl AsRef<[u8]>) -> String {
     outcome(text.as_ref(), &options()).result.unwrap_err().to_string()
+}
+
+/// Asserts that no service can be imported, and that a note on a loss has `reason`.
+#[track_caller]
+fn assert_left_out(text: &str, reason: &str) {
+    let outcome = outcome(text.as_bytes(), &options());
+    let is_reason = |note: &Note| note.importance == crate::Importance::Loss && note.message.contains(reason);
+    let shown = format!("{outcome:#?}");
+    assert!(
+        outcome.result.is_err() && outcome.notes.iter().any(is_reason) && !shown.contains("hunter2"),
+        "{text}\n{shown}"
+    );
 }
 
 struct Accepted {

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::path::Path;
 
 use phalanx_config::init::check_draft;
-use phalanx_config::{ConfigError, Environment, ServiceDefinition};
+use phalanx_config::{CheckProtocol, ConfigError, Environment, HealthDefinition, ServiceDefinition};
 
 use crate::files::MAX_BYTES;
 use crate::limits::MAX_VALIDATED_BYTES;
@@ -91,6 +91,11 @@ impl<'a> Validator<'a> {
             ServiceDefinition { affinity_prefix: None, idle_timeout: None, gateway: None, ..bare.settings };
         self.check(&bare)?;
         type Transfer = fn(&ServiceDefinition, &mut ServiceDefinition);
+        if service.settings.affinity_prefix == Some(0) {
+            return Err(
+                "its persistence keeps all clients on one server, which the input does not name".to_owned()
+            );
+        }
         let parts: [(&Option<Location>, &str, Transfer); 3] = [
             (&bare.affinity_prefix_line, "the persistence granularity", |from, to| {
                 to.affinity_prefix = from.affinity_prefix
@@ -109,7 +114,8 @@ impl<'a> Validator<'a> {
                 transfer(&bare.settings, &mut service.settings);
             }
         }
-        service.backends = self.valid_backends(&bare, backends, notes);
+        service.backends = self.valid_backends(&bare, backends, notes)?;
+        service.require_servers()?;
         if service.backends.is_empty() {
             return Err("none of its backends is left".to_owned());
         }
@@ -118,16 +124,22 @@ impl<'a> Validator<'a> {
     }
 
     /// Returns the backends and their checks that are valid in `bare`. It finds the others by bisection.
-    fn valid_backends(&self, bare: &Service, backends: Vec<Backend>, notes: &mut Notes) -> Vec<Backend> {
+    fn valid_backends(
+        &self,
+        bare: &Service,
+        backends: Vec<Backend>,
+        notes: &mut Notes,
+    ) -> Result<Vec<Backend>, String> {
         let mut trial = Service { backends, ..bare.clone() };
         if self.is_exhausted() {
-            return Vec::new();
+            return Ok(Vec::new());
         }
-        let Err(why) = self.check(&trial) else { return trial.backends };
+        let Err(why) = self.check(&trial) else { return Ok(trial.backends) };
         if trial.backends.len() > 1 {
             let second = trial.backends.split_off(trial.backends.len() / 2);
-            let halves = [trial.backends, second];
-            return halves.into_iter().flat_map(|half| self.valid_backends(bare, half, notes)).collect();
+            let mut valid = self.valid_backends(bare, trial.backends, notes)?;
+            valid.extend(self.valid_backends(bare, second, notes)?);
+            return Ok(valid);
         }
         let check = trial.backends.first_mut().and_then(|backend| backend.check.take());
         let without_check = if check.is_some() { self.check(&trial) } else { Err(why.clone()) };
@@ -136,9 +148,15 @@ impl<'a> Validator<'a> {
                 notes.lost_server(&backend.location, format!("backend {}", backend.address), &why);
             }
         } else if let Some(check) = check {
+            if bare.has_order || !only_shows_life(&check.value, bare) {
+                return Err(format!(
+                    "its check at {} may choose the server, and is invalid: {why}",
+                    check.location
+                ));
+            }
             notes.lost(&check.location, "the health check", why);
         }
-        trial.backends
+        Ok(trial.backends)
     }
 
     fn is_exhausted(&self) -> bool {
@@ -161,4 +179,11 @@ impl<'a> Validator<'a> {
     fn errors(&self, text: &str) -> Vec<ConfigError> {
         check_draft(Path::new("phalanx.toml"), text, self.host).err().unwrap_or_default()
     }
+}
+
+/// Returns true if a check only tests whether the port of `service` is open.
+fn only_shows_life(check: &HealthDefinition, service: &Service) -> bool {
+    matches!(check.kind, CheckProtocol::Tcp | CheckProtocol::Udp | CheckProtocol::Dns)
+        && check.expect_hex.is_none()
+        && (check.port.is_none() || check.port == service.ports.single())
 }

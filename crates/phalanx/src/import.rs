@@ -113,6 +113,7 @@ fn import(args: ImportArgs) -> Result<String, String> {
             .map(|(name, value)| (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned()))
             .collect(),
         listeners: phalanx_host::open_sockets::listeners(),
+        report_progress: Some(print_error),
     };
     let inputs: Vec<Input<'_>> = files.iter().map(|(path, bytes)| Input { path, bytes }).collect();
     let outcome = phalanx_import::import_all(&inputs, &options, &Disk, &System::default());

@@ -46,7 +46,7 @@ pub(super) fn read(
     let mut choice = proxy.balance.map_or(Ok(Choice::Hash), |line| algorithm(line, proxy))?;
     if let Some(sticky) = stickiness(proxy, notes)? {
         match choice {
-            _ if sticky == Choice::StickyFirst => {}
+            _ if sticky.has_one_server() => {}
             Choice::First => {
                 return Err(location.with("it combines balance first with a stick table".to_owned()));
             }
@@ -70,9 +70,8 @@ pub(super) fn read(
             notes.rerouted(location, "client affinity may give a client another backend than HAProxy did")
         }
         Choice::StickyFirst => {
-            let what = "stick on dst becomes a primary with spares and on_recovery = \"manual\": members begin with the \
-                        first server, so put the one that HAProxy uses now (see `show table`) first. A server that fails stays \
-                        drained until `phalanx undrain`, and then takes new connections from any later one";
+            let what = "the stick rule becomes a primary with spares and on_recovery = \"stay\": members begin with the \
+                        first server, so put the one that HAProxy uses now (see `show table`) first";
             notes.review_traffic(proxy.sticks.first().map_or(location, |line| &line.location), what);
         }
         Choice::LeastConnections => service.balance = Some(Balance::LeastConnections),
@@ -131,29 +130,70 @@ fn stickiness(proxy: &Proxy<'_>, notes: &mut Notes) -> Result<Option<Choice>, Ob
     let mut key = None;
     for line in &proxy.sticks {
         match line.words()[1..] {
-            [rule @ ("on" | "match" | "store-request"), fetch @ ("src" | "dst" | "dst_port")]
-                if key.is_none_or(|earlier| earlier == fetch) =>
+            [rule @ ("on" | "match" | "store-request"), fetch]
+                if (fetch == "src" || is_constant(fetch)) && key.is_none_or(|earlier| earlier == fetch) =>
             {
                 matches |= rule != "store-request";
                 stores |= rule != "match";
                 key = Some(fetch);
             }
-            [_, "src" | "dst" | "dst_port", _, ..] => {
+            [_, fetch, _, ..] if fetch == "src" || is_constant(fetch) => {
                 return Err(line.obstacle("its stick rule has a condition or another section's table"));
             }
             _ => return Err(line.obstacle("it sticks by more than the client's address or the service's")),
         }
     }
     let Some(table) = proxy.stick_table.filter(|_| matches && stores) else { return Ok(None) };
-    // All clients of a service have the same destination, and so the same server.
+    // HAProxy stores no server with `non-stick` in the table.
+    let non_stick: Vec<_> =
+        proxy.servers.iter().filter_map(|server| server.options.get("non-stick")).collect();
+    if non_stick.len() == proxy.servers.len() {
+        notes.left_out(
+            &table.location,
+            "the stick table",
+            "all servers have non-stick, so it stays empty in HAProxy too",
+        );
+        return Ok(None);
+    }
     if key != Some("src") {
-        return Ok(Some(Choice::StickyFirst));
+        return one_sticky_server(proxy).map(Some);
+    }
+    for set in non_stick {
+        notes.left_out(&set.line.location, "non-stick", "affinity applies to all backends");
     }
     let words = table.words();
     let expire = words.windows(2).find(|pair| pair[0] == "expire").map(|pair| values::time(pair[1], table));
     let range = Duration::from_secs(1)..=MAX_AFFINITY_TIMEOUT;
     let expire = expire.unwrap_or(Ok(Duration::MAX))?;
     Ok(Some(Choice::Client(Some(values::limited(expire, range, "affinity_timeout", &table.location, notes)))))
+}
+
+/// Returns true if a sample fetch has the same value for all clients of a service.
+fn is_constant(fetch: &str) -> bool {
+    let number = fetch.strip_prefix("int(").and_then(|rest| rest.strip_suffix(')'));
+    matches!(fetch, "dst" | "dst_port" | "always_true" | "be_id")
+        || number.is_some_and(|number| number.parse::<i64>().is_ok())
+}
+
+/// Returns the choice of a stick table in which all clients share one entry, and so one server.
+fn one_sticky_server(proxy: &Proxy<'_>) -> Result<Choice, Obstacle> {
+    if let Some(line) = proxy.persist_rule.or(proxy.persist_option) {
+        return Err(line
+            .obstacle("this line decides whether a client follows the stick table, and has no counterpart"));
+    }
+    let servers = in_order_of_use(proxy)?;
+    let Some((first, others)) = servers.split_first() else { return Ok(Choice::StickyFirst) };
+    let sticks = |server: &&Server<'_>| !server.options.has("non-stick");
+    match others.iter().find(|server| !sticks(server)) {
+        None if sticks(first) || others.iter().all(|server| server.options.has("backup")) => {
+            Ok(Choice::StickyFirst)
+        }
+        // The entry keeps the first server, so the clients return to it.
+        Some(_) if !others.iter().any(sticks) => Ok(Choice::First),
+        found => Err(found.unwrap_or(first).line.obstacle(
+            "non-stick lets the clients return from some servers only, while on_recovery applies to all",
+        )),
+    }
 }
 
 fn slow_start(proxy: &Proxy<'_>, choice: Choice, notes: &mut Notes) -> Result<Option<Duration>, Obstacle> {

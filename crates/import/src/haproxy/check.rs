@@ -1,8 +1,9 @@
 //! Combines a proxy's probe with a server's options to that server's health check.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use phalanx_config::{CheckProtocol, DatabaseRole, HealthDefinition, OnFailure, StatusList, StatusRange};
+use phalanx_config::{CheckProtocol, HealthDefinition, OnFailure};
 
 use super::probe::Probe;
 use super::proxy::Proxy;
@@ -18,8 +19,8 @@ const FALL: u32 = 3;
 
 const NOT_IN_FORCE: &str = "the check's connect rule overrides it, or the check has no TLS, in HAProxy too";
 
-/// The port of Patroni's REST API, on which `/` passes only on the primary.
-const PATRONI_PORT: u16 = 8008;
+/// The valid values of `timeout`.
+const TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(60);
 
 pub(super) fn of_server(
     server: &Server<'_>,
@@ -38,6 +39,12 @@ pub(super) fn of_server(
     let sni = connect.sni.clone().or(server_sni).filter(|_| tls);
     if let Some(set) = options.get("check-proto") {
         return Err(set.line.obstacle("its check uses another protocol than HTTP/1.1"));
+    }
+    if tls && verifies(server, proxy) {
+        return Err(server.line.obstacle(
+            "its check verifies the server's certificate, which needs a script check: if any certificate will do, write \
+             `verify none` in a copy",
+        ));
     }
     if tls {
         note_tls(server, probe, sni.as_deref(), notes)?;
@@ -58,9 +65,8 @@ pub(super) fn of_server(
     let interval = time("inter")?.unwrap_or(INTERVAL);
     let (timeout, connect_timeout) = time_limits(proxy, probe, interval);
     let intervals = Duration::from_millis(100)..=Duration::from_secs(600);
-    let timeouts = Duration::from_millis(10)..=Duration::from_secs(60);
-    let timeout = values::limited(timeout, timeouts.clone(), "the check's timeout", location, notes);
-    let connect_timeout = connect_timeout.clamp(*timeouts.start(), timeout);
+    let timeout = values::limited(timeout, TIMEOUTS, "the check's timeout", location, notes);
+    let connect_timeout = connect_timeout.clamp(*TIMEOUTS.start(), timeout);
     let retry_interval = time("fastinter")?.unwrap_or(interval);
     let retry_interval =
         values::limited(retry_interval, intervals.clone(), "retry_interval", location, notes);
@@ -81,6 +87,24 @@ pub(super) fn of_server(
         check.host = check.host.or(sni);
     }
     Ok(check)
+}
+
+/// Makes a silent server fail `check` no sooner than it does in HAProxy, for a service in which that failure ends connections.
+///
+/// HAProxy pauses after a check has timed out, while members count the interval from a check's start. The pauses become part
+/// of the time limits, because a longer `retry_interval` would also delay the verdict on a server that replies.
+pub(super) fn add_pauses(check: &mut HealthDefinition) {
+    let time = |text: &Option<String>| humantime::parse_duration(text.as_ref()?).ok();
+    let pause = time(&check.retry_interval).or_else(|| time(&check.interval));
+    let (Some(pause), Some(timeout), Some(fall)) = (pause, time(&check.timeout), check.fall) else { return };
+    let extended = |limit: Duration| {
+        let until_down = limit * fall + pause * (fall - 1);
+        // Checks that end within the interval already have a part of the pause between them.
+        let limit = (until_down / fall).min(limit * fall).min(*TIMEOUTS.end());
+        duration(Duration::from_millis(limit.as_micros().div_ceil(10_000) as u64 * 10))
+    };
+    check.connect_timeout = Some(extended(time(&check.connect_timeout).unwrap_or(timeout)));
+    check.timeout = Some(extended(timeout));
 }
 
 fn only_connects(probe: &HealthDefinition) -> bool {
@@ -125,9 +149,6 @@ fn note_tls(
                     .line
                     .obstacle("its check has a client certificate, which needs a script check"));
             }
-            if server.options.get("verify").is_none_or(|set| set.value != "none") {
-                notes.changed(location, "the check does not verify the server's certificate");
-            }
             if sni.zip(probe.host.as_deref()).is_some_and(|(sni, host)| !sni.eq_ignore_ascii_case(host)) {
                 notes.changed(location, "the check's Host header is also its TLS server name");
             }
@@ -141,42 +162,10 @@ fn note_tls(
     Ok(())
 }
 
-/// Returns true if status 200 passes.
-fn accepts_ok(statuses: &StatusList) -> bool {
-    let ranges = match statuses {
-        StatusList::One(range) => std::slice::from_ref(range),
-        StatusList::Several(ranges) => ranges,
-    };
-    ranges.iter().any(|range| match range {
-        StatusRange::Status(status) => *status == 200,
-        // Each status has three digits, so the texts compare as the numbers do.
-        StatusRange::Range(text) => {
-            text.split_once('-').is_some_and(|(first, last)| (first..=last).contains(&"200"))
-        }
-    })
-}
-
-/// Returns the role that a check selects, if it is a well-known one of Patroni or Redis.
-pub(super) fn role(check: &HealthDefinition) -> Option<DatabaseRole> {
-    let Some(path) = &check.path else {
-        return match check.expect.as_ref()?.trim() {
-            "role:master" => Some(DatabaseRole::Primary),
-            "role:slave" => Some(DatabaseRole::Replica),
-            _ => None,
-        };
-    };
-    // A check that expects Patroni's 503 selects the servers that lack the role.
-    if check.expect_status.as_ref().is_some_and(|statuses| !accepts_ok(statuses)) {
-        return None;
-    }
-    match path.split('?').next()? {
-        "/primary" | "/master" | "/leader" | "/read-write" => Some(DatabaseRole::Primary),
-        "/" if check.port == Some(PATRONI_PORT) => Some(DatabaseRole::Primary),
-        "/replica" => Some(DatabaseRole::Replica),
-        "/sync" | "/synchronous" | "/async" | "/asynchronous" | "/quorum" | "/standby-leader" => {
-            Some(DatabaseRole::Optional)
-        }
-        "/read-only-sync" | "/read-only-synchronous" | "/read-only-quorum" => Some(DatabaseRole::Optional),
-        _ => None,
+/// Returns true if HAProxy verifies the server's certificate. It does so by default, but only starts if it has a CA.
+fn verifies(server: &Server<'_>, proxy: &Proxy<'_>) -> bool {
+    match server.options.get("verify") {
+        Some(set) => set.value != "none",
+        None => server.options.has("ca-file") && !proxy.skips_verification,
     }
 }

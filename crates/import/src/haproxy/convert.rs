@@ -16,7 +16,7 @@ use super::proxy::Proxy;
 use super::resolver::Resolver;
 use super::rules::Rules;
 use super::sections::Kind;
-use super::{Obstacle, route};
+use super::{Obstacle, bind, route};
 use crate::files::Files;
 use crate::ipvs::Ports;
 use crate::limits::{self, MAX_CHECK_BYTES, MAX_ENTRIES, MAX_RULE_STEPS};
@@ -52,10 +52,10 @@ pub(super) fn services(
     vips: &[IpAddr],
     directory: &Path,
     files: &dyn Files,
+    resolver: Resolver,
     notes: &mut Notes,
 ) -> Result<Converted, Refusal> {
-    let mut resolver = Resolver::new(files);
-    let mut listeners = listeners::find(proxies, vips, &mut resolver)?;
+    let mut listeners = listeners::find(proxies, vips, &resolver)?;
     let mut converter = Converter {
         proxies,
         files,
@@ -112,7 +112,7 @@ fn is_statistics_page(proxy: &Proxy<'_>) -> bool {
 struct Converter<'a> {
     proxies: &'a Proxies<'a>,
     files: &'a dyn Files,
-    resolver: Resolver<'a>,
+    resolver: Resolver,
     pools: Pools<'a>,
     names: ServiceNames,
     /// The index of the frontend that has each socket.
@@ -200,10 +200,11 @@ impl Converter<'_> {
         let mut notes = Notes::default();
         let rules = Rules { proxy, socket, files: self.files, steps: &self.steps };
         let route = route::find(index, &rules, self.proxies, &mut notes)?;
-        let mut service = self.pools.service(route.backend, socket, &mut self.resolver, &mut notes)?;
+        let mut service = self.pools.service(route.backend, socket, &self.resolver, &mut notes)?;
         if listener.is_wildcard {
             notes.usual(location, "bind *");
         }
+        service.mss = listener.mss.map(|mss| bind::mss(mss, socket.ip(), listener.line, &mut notes));
         let log_format = proxy.log_format.filter(|_| !proxy.has_no_log);
         if let Some(line) = log_format {
             notes.usual(&line.location, "log");

@@ -20,7 +20,7 @@ const STATUSES: RangeInclusive<u16> = 200..=599;
 const DEFAULT_STATUSES: RangeInclusive<u16> = 200..=399;
 
 /// The headers on which the response of a health endpoint does not depend.
-const MINOR_HEADERS: &[&str] =
+pub(super) const MINOR_HEADERS: &[&str] =
     &["accept", "cache-control", "connection", "content-length", "content-type", "user-agent"];
 
 /// The most `expect` rules, the longest pattern of statuses and the most repetitions within one another. They bound the time

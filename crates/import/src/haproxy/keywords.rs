@@ -24,7 +24,8 @@ pub(super) enum Absence {
     Fatal(&'static str),
 }
 
-/// The keywords, with `option-` before those of options. A final `*` stands for any ending.
+/// The keywords, with `option-` before those of options. Only a fatal one may have a final `*`, which stands for any ending:
+/// each word that is dropped must have been judged by itself.
 const KEYWORDS: &[(&str, Absence)] = &[
     (
         "http-request http-response http-after-response redirect block reqallow reqdeny reqiallow reqideny reqtarpit \
@@ -32,7 +33,10 @@ const KEYWORDS: &[(&str, Absence)] = &[
         Absence::Noted("HAProxy ignores it in mode tcp too"),
     ),
     ("maxconn rate-limit", Absence::Usual),
-    ("hash-*", Absence::Noted("Phalanx always uses its own consistent hash")),
+    (
+        "hash-type hash-balance-factor hash-preserve-affinity",
+        Absence::Noted("Phalanx always uses its own consistent hash"),
+    ),
     ("external-check", Absence::Harmless("only option external-check uses it")),
     ("email-alert", Absence::Noted("Phalanx sends no mail, so alert on its metrics")),
     (
@@ -43,51 +47,76 @@ const KEYWORDS: &[(&str, Absence)] = &[
         "option-tcpka option-clitcpka option-srvtcpka",
         Absence::Noted("members send no TCP keepalives, so enable them on the client or the server"),
     ),
-    ("dispatch transparent option-transparent", Absence::Fatal("it forwards without a list of servers")),
+    (
+        "load-server-state-from-file",
+        Absence::Dangerous(
+            "the import reads no state of a running HAProxy, so add `disabled` to each server that `show stat` lists as \
+             MAINT or DRAIN, and import again",
+        ),
+    ),
+    (
+        "dispatch transparent option-transparent option-http_proxy",
+        Absence::Fatal("it forwards without a list of servers"),
+    ),
     ("server-template", Absence::Fatal("its servers come from DNS, which Phalanx does not follow")),
     ("use-server", Absence::Fatal("a rule chooses the server")),
     ("monitor-net", Absence::Fatal("HAProxy itself answers some clients")),
     ("filter persist tcp-response", Absence::Fatal(PAYLOAD)),
     (
-        "log log-* error-log-format stats description id guid unique-id-* capture declare option-dontlog* option-log* \
-         option-contstats option-socket-stats load-server-state-from-file server-state-file-name",
+        "log log-format-sd log-steps log-tag error-log-format stats description id guid unique-id-format capture declare \
+         option-dontlog-normal option-dontlognull option-log-health-checks option-log-separate-errors option-logasap \
+         option-contstats option-socket-stats",
         Absence::Usual,
     ),
+    ("server-state-file-name", Absence::Harmless("only load-server-state-from-file uses it")),
     (
-        "backlog bind-process clitcpka-* srvtcpka-* fullconn grace retry-on option-abortonclose \
-         option-independent-streams option-nolinger option-splice-* option-tcp-smart-*",
+        "backlog bind-process clitcpka-cnt clitcpka-idle clitcpka-intvl srvtcpka-cnt srvtcpka-idle srvtcpka-intvl fullconn \
+         grace retry-on option-abortonclose option-independent-streams option-independant-streams option-nolinger \
+         option-splice-auto option-splice-request option-splice-response option-tcp-smart-accept option-tcp-smart-connect",
         Absence::Harmless(TUNING),
     ),
-    (
-        "compression cookie appsession errorfile* errorloc* http-error http-reuse http-send-name-header \
-         max-keep-alive-queue monitor use-fcgi-app reqadd reqdel reqidel reqrep reqirep rspadd rspdel rspidel rsprep \
-         rspirep option-accept-* option-checkcache option-disable-h2-upgrade option-forceclose option-forward* option-h1-* \
-         option-http* option-idle-close-on-response option-originalto option-prefer-last-server",
-        Absence::Harmless(HTTP_ONLY),
-    ),
+    (HTTP_TUNING, Absence::Harmless(HTTP_ONLY)),
+    (HTTP_FILTERS, Absence::Harmless(HTTP_ONLY)),
+    (CLIENT_HEADERS, Absence::Harmless(HTTP_ONLY)),
 ];
+
+/// The keywords of mode http that neither restrict a client nor choose a server.
+const HTTP_TUNING: &str = "compression errorfile errorfiles errorloc errorloc302 errorloc303 http-error http-reuse \
+    max-keep-alive-queue monitor unique-id-header option-accept-invalid-http-request option-accept-invalid-http-response \
+    option-accept-unsafe-violations-in-http-request option-accept-unsafe-violations-in-http-response \
+    option-disable-h2-upgrade option-forceclose option-h1-case-adjust-bogus-client option-h1-case-adjust-bogus-server \
+    option-http-buffer-request option-http-ignore-probes option-http-keep-alive option-http-no-delay \
+    option-http-pretend-keepalive option-http-server-close option-http-tunnel option-http-use-htx \
+    option-http-use-proxy-header option-httpclose option-idle-close-on-response option-prefer-last-server";
+
+/// The keywords of mode http that change or block messages, or choose a server by them.
+const HTTP_FILTERS: &str = "cookie appsession http-send-name-header use-fcgi-app reqadd reqdel reqidel reqrep reqirep rspadd \
+    rspdel rspidel rsprep rspirep option-checkcache option-http-drop-request-trailers option-http-drop-response-trailers \
+    option-http-restrict-req-hdr-names";
+
+/// The options of mode http that add a header with the addresses of the client's connection.
+const CLIENT_HEADERS: &str = "option-forwardfor option-forwarded option-originalto";
 
 /// The keywords whose absence means something else in mode http. They take precedence over [`KEYWORDS`] there.
 const HTTP_KEYWORDS: &[(&str, Absence)] = &[
     (
-        "http-request http-response http-after-response redirect block req* rsp* monitor-uri cookie appsession \
-         http-send-name-header use-fcgi-app",
+        "http-request http-response http-after-response redirect block req* rsp* monitor-uri",
         Absence::Fatal(HTTP_RULE),
     ),
+    (HTTP_FILTERS, Absence::Fatal(HTTP_RULE)),
     (
-        "option-forward* option-originalto",
-        Absence::Dangerous(
-            "members add no header, so the servers see only the source prefix, and must not trust such a header from a client",
+        CLIENT_HEADERS,
+        Absence::Fatal(
+            "it adds a header with an address, which members cannot, so every client would look local and could forge \
+             that header: if no server reads it, remove this line from a copy",
         ),
     ),
     ("stats", Absence::Noted("requests for the statistics page go to the servers")),
-    (
-        "compression errorfile* errorloc* http-error http-reuse max-keep-alive-queue monitor retry-on option-accept-* \
-         option-checkcache option-disable-h2-upgrade option-forceclose option-h1-* option-http* \
-         option-idle-close-on-response option-prefer-last-server",
-        Absence::Noted("members pass requests and responses on unchanged"),
-    ),
+    ("retry-on", Absence::Noted(UNCHANGED)),
+    (HTTP_TUNING, Absence::Noted(UNCHANGED)),
 ];
+
+const UNCHANGED: &str = "members pass requests and responses on unchanged";
 
 /// Returns `None` for an unknown keyword.
 pub(super) fn absence(keyword: &str, is_http: bool) -> Option<Absence> {

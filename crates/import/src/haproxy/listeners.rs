@@ -19,6 +19,8 @@ pub(super) struct Listener<'a> {
     pub(super) address: IpAddr,
     pub(super) ports: Ports,
     pub(super) is_wildcard: bool,
+    /// See [`Bind::mss`].
+    pub(super) mss: Option<i32>,
 }
 
 #[derive(Default)]
@@ -32,7 +34,7 @@ pub(super) struct Listeners<'a> {
 pub(super) fn find<'a>(
     proxies: &Proxies<'a>,
     vips: &[IpAddr],
-    resolver: &mut Resolver<'_>,
+    resolver: &Resolver,
 ) -> Result<HashMap<usize, Listeners<'a>>, Refusal> {
     let mut all: HashMap<usize, Listeners<'a>> = HashMap::new();
     let mut count = 0;
@@ -61,11 +63,7 @@ pub(super) fn find<'a>(
     Ok(all)
 }
 
-fn expand<'a>(
-    bind: &Bind<'a>,
-    vips: &[IpAddr],
-    resolver: &mut Resolver<'_>,
-) -> Result<Vec<Listener<'a>>, Obstacle> {
+fn expand<'a>(bind: &Bind<'a>, vips: &[IpAddr], resolver: &Resolver) -> Result<Vec<Listener<'a>>, Obstacle> {
     let line = bind.line;
     let (host, ports) = bind.endpoint.clone()?;
     let address = match host {
@@ -76,11 +74,11 @@ fn expand<'a>(
         return Err(line.obstacle("it listens on a loopback address, for clients on its own machine"));
     }
     if !address.is_unspecified() {
-        return Ok(vec![Listener { line, address, ports, is_wildcard: false }]);
+        return Ok(vec![Listener { line, address, ports, is_wildcard: false, mss: bind.mss }]);
     }
     let unknown = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
     let is_covered =
         |vip: &&IpAddr| vip.is_ipv4() == address.is_ipv4() || (address.is_ipv6() && !bind.is_v6_only);
     let covered = if vips.is_empty() { &unknown } else { vips }.iter().filter(is_covered);
-    Ok(covered.map(|vip| Listener { line, address: *vip, ports, is_wildcard: true }).collect())
+    Ok(covered.map(|vip| Listener { line, address: *vip, ports, is_wildcard: true, mss: bind.mss }).collect())
 }

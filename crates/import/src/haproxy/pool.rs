@@ -1,12 +1,12 @@
 //! Converts the servers of a `backend` or `listen` section to backends.
 
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use phalanx_config::{
-    BackendDefinition, DatabaseRole, ForwardingMethod, HealthDefinition, OnMove, OnRecovery,
+    BackendDefinition, DatabaseRole, ForwardingMethod, HealthDefinition, HostName, OnMove, OnRecovery,
     ServiceDefinition, Spares,
 };
 
@@ -20,6 +20,7 @@ use super::values::{self, Host};
 use super::{Obstacle, check, names};
 use crate::limits::MAX_CHECK_BYTES;
 use crate::notes::Notes;
+use crate::role::{self, PATRONI_PORT};
 use crate::{SecretFile, definition, ipvs};
 
 /// HAProxy's default weight.
@@ -46,8 +47,26 @@ pub(super) struct Pools<'a> {
     directory: &'a Path,
     /// The probe of each proxy, by its index. Each family has its own, so that each gets the notes.
     probes: HashMap<(usize, bool), Probe>,
-    /// The pool of each proxy, for IPv4 and for IPv6 VIPs.
-    pools: HashMap<(usize, bool), Result<Pool, Obstacle>>,
+    pools: HashMap<PoolKey, Result<Pool, Obstacle>>,
+}
+
+/// The services that share a pool.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct PoolKey {
+    proxy: usize,
+    is_ipv4: bool,
+    /// A server without a port gets the service's, and a check on a server's own port is not Patroni's.
+    has_patroni_port: bool,
+}
+
+impl Port {
+    /// Returns the server's port for clients that connect to `service_port`.
+    fn number(self, service_port: u16) -> Option<u16> {
+        match self {
+            Self::Fixed(port) => Some(port),
+            Self::Offset(offset) => u16::try_from(i64::from(service_port) + i64::from(offset)).ok(),
+        }
+    }
 }
 
 impl<'a> Pools<'a> {
@@ -60,24 +79,22 @@ impl<'a> Pools<'a> {
         &mut self,
         index: usize,
         socket: SocketAddr,
-        resolver: &mut Resolver<'_>,
+        resolver: &Resolver,
         notes: &mut Notes,
     ) -> Result<ServiceDefinition, Obstacle> {
         let section = &self.proxies.get(index).0.location;
-        let key = (index, socket.is_ipv4());
-        let pool = self.pools.remove(&key).unwrap_or_else(|| self.convert(index, socket.ip(), resolver));
+        let key = PoolKey {
+            proxy: index,
+            is_ipv4: socket.is_ipv4(),
+            has_patroni_port: socket.port() == PATRONI_PORT,
+        };
+        let pool = self.pools.remove(&key).unwrap_or_else(|| self.convert(index, socket, resolver));
         let pool = self.pools.entry(key).or_insert(pool).as_mut().map_err(|obstacle| obstacle.clone())?;
         let mut service =
             ServiceDefinition { address: socket.ip(), port: socket.port().into(), ..pool.template.clone() };
         for (backend, port) in service.backend.iter_mut().zip(&pool.ports) {
-            backend.port = Some(match *port {
-                Port::Fixed(port) => port,
-                Port::Offset(offset) => {
-                    u16::try_from(i64::from(socket.port()) + i64::from(offset)).map_err(|_| {
-                        section.with("a server's offset gives no port from 1 to 65535".to_owned())
-                    })?
-                }
-            });
+            let invalid = || section.with("a server's offset gives no port from 1 to 65535".to_owned());
+            backend.port = Some(port.number(socket.port()).ok_or_else(invalid)?);
         }
         notes.extend(&std::mem::take(&mut pool.notes));
         Ok(service)
@@ -88,7 +105,8 @@ impl<'a> Pools<'a> {
         self.probes.into_values().filter_map(|probe| probe.settings.send_file.zip(probe.secret)).collect()
     }
 
-    fn convert(&mut self, index: usize, vip: IpAddr, resolver: &mut Resolver<'_>) -> Result<Pool, Obstacle> {
+    fn convert(&mut self, index: usize, socket: SocketAddr, resolver: &Resolver) -> Result<Pool, Obstacle> {
+        let vip = socket.ip();
         let (section, proxy) = self.proxies.get(index);
         let mut own_notes = Notes::default();
         let notes = &mut own_notes;
@@ -100,14 +118,15 @@ impl<'a> Pools<'a> {
         let mut sockets = HashSet::new();
         let mut names = HashSet::new();
         let mut first_loss = None;
+        let mut unusable = Vec::new();
         let mut servers: Vec<&Server<'_>> = proxy.servers.iter().collect();
         if choice.has_one_server() {
             servers = balance::in_order_of_use(proxy)?;
         }
-        for server in servers {
+        for (position, server) in servers.iter().enumerate() {
             let mut check = self.check(index, vip, server, notes)?;
             if let Some(check) = &mut check {
-                check.on_recovery = (choice == Choice::StickyFirst).then_some(OnRecovery::Manual);
+                check.on_recovery = (choice == Choice::StickyFirst).then_some(OnRecovery::Stay);
                 check_bytes += definition::size(check);
                 if check_bytes > MAX_CHECK_BYTES {
                     return Err(server.line.obstacle("its checks are too large"));
@@ -120,10 +139,14 @@ impl<'a> Pools<'a> {
                     return Err(server.line.obstacle(why));
                 }
                 Ok(address) if sockets.insert((address, port)) => address,
-                unusable => {
-                    let why = unusable
-                        .err()
-                        .unwrap_or_else(|| "an earlier server has its address and port".to_owned());
+                found => {
+                    let why = match found {
+                        Ok(_) => "an earlier server has its address and port".to_owned(),
+                        Err(why) => {
+                            unusable.push((position, why.clone()));
+                            why
+                        }
+                    };
                     notes.lost_server(
                         &server.line.location,
                         format!("server {}", names::valid(server.name)),
@@ -161,23 +184,37 @@ impl<'a> Pools<'a> {
         if let Some(obstacle) = first_loss.filter(|_| backends.is_empty()) {
             return Err(obstacle);
         }
-        let role = backends.iter().find_map(|backend| backend.health.as_ref()).and_then(check::role);
-        template.primary_only = (role == Some(DatabaseRole::Primary)).then_some(true);
-        template.replicas_only = (role == Some(DatabaseRole::Replica)).then_some(true);
-        template.may_be_empty = (role == Some(DatabaseRole::Optional)).then_some(true);
-        if role.is_some() {
-            let why = "the check tells a server's role, so members do not report its expected failures";
-            notes.harmless(&section.location, "primary_only, replicas_only or may_be_empty is added", why);
-        }
-        if role == Some(DatabaseRole::Primary) {
-            let advice = "if two servers pass as the primary, both get connections, as with HAProxy: set \
-                single_primary = true to make new connections wait instead";
-            notes.review(&section.location, advice);
-        }
         let uses_first_spare = choice.has_one_server() || !proxy.uses_all_backups;
+        require_order(&servers, &unusable, choice, uses_first_spare)?;
+        let checks = backends.iter().zip(&ports);
+        let role = role::of_checks(
+            checks.filter_map(|(backend, port)| Some((backend.health.as_ref()?, port.number(socket.port())))),
+        );
+        role::set(&mut template, role);
+        role::note(role, &section.location, notes);
+        let regular = backends.iter().filter(|backend| backend.spare.is_none()).count();
+        if regular <= 1 && role.is_none() {
+            require_fixed_addresses(&servers)?;
+        }
+        let has_standby = regular == 1 && backends.len() > 1;
+        if has_standby && !uses_first_spare && backends.len() > 2 {
+            let what = "a single server with backups may be a database, so only the first backup is used: set \
+                        spares = \"all\" for option allbackups";
+            notes.rerouted(&section.location, what);
+        }
+        let has_one_writer = has_standby || role == Some(DatabaseRole::Primary);
+        for check in backends.iter_mut().filter_map(|backend| backend.health.as_mut()) {
+            if has_one_writer || check.on_failure.is_some() {
+                check::add_pauses(check);
+                notes.usual(&section.location, "inter");
+            }
+        }
         let has_spare = backends.iter().any(|backend| backend.spare.is_some());
-        template.spares = (has_spare && uses_first_spare).then_some(Spares::First);
+        template.spares = (has_standby || has_spare && uses_first_spare).then_some(Spares::First);
         template.on_move = resets_spares(proxy, choice, notes).then_some(OnMove::Reset);
+        if has_standby && template.on_move.is_none() {
+            notes.changed(&section.location, definition::ONE_WRITER);
+        }
         definition::set_backends(&mut template, backends);
         Ok(Pool { template, ports, notes: own_notes })
     }
@@ -239,6 +276,43 @@ impl<'a> Pools<'a> {
     }
 }
 
+/// Fails if a server would take the clients of one that is left out. `unusable` has the positions of those in `servers`, each
+/// with its reason.
+fn require_order(
+    servers: &[&Server<'_>],
+    unusable: &[(usize, String)],
+    choice: Choice,
+    uses_first_spare: bool,
+) -> Result<(), Obstacle> {
+    // Servers of the same rank are equal.
+    let rank = |position: usize| {
+        let is_backup = servers[position].options.has("backup");
+        let is_ordered = choice.has_one_server() || is_backup && uses_first_spare;
+        (is_backup, if is_ordered { position } else { 0 })
+    };
+    let is_kept = |position: &usize| unusable.binary_search_by_key(position, |(lost, _)| *lost).is_err();
+    let kept: BTreeSet<_> = (0..servers.len()).filter(is_kept).map(rank).collect();
+    for (position, why) in unusable {
+        if kept.range(rank(*position)..).next().is_some_and(|next| *next != rank(*position)) {
+            let why = format!("a later server would take the place of this one: {why}");
+            return Err(servers[*position].line.obstacle(why));
+        }
+    }
+    Ok(())
+}
+
+/// Fails if HAProxy follows a server's name, which may then point to the primary of the day.
+fn require_fixed_addresses(servers: &[&Server<'_>]) -> Result<(), Obstacle> {
+    let is_followed = |server: &&&Server<'_>| {
+        server.options.has("resolvers") && matches!(endpoint(server), Ok((Host::Name(_), _)))
+    };
+    servers.iter().find(is_followed).map_or(Ok(()), |server| {
+        Err(server.line.obstacle(
+            "DNS chooses its server, and Phalanx does not follow DNS: if the name keeps its address, write that in a copy",
+        ))
+    })
+}
+
 /// Returns true if a server that recovers ends the backups' connections, by `on-marked-up shutdown-backup-sessions`.
 fn resets_spares(proxy: &Proxy<'_>, choice: Choice, notes: &mut Notes) -> bool {
     const OPTION: &str = "on-marked-up";
@@ -254,10 +328,7 @@ fn resets_spares(proxy: &Proxy<'_>, choice: Choice, notes: &mut Notes) -> bool {
         );
         return false;
     }
-    if choice.has_one_server() {
-        let what = "on-marked-up becomes on_move: only the first server ends connections, and those of all the others";
-        notes.rerouted(&set.line.location, what);
-    } else if with_option < regular.len() {
+    if !choice.has_one_server() && with_option < regular.len() {
         notes.changed(
             &set.line.location,
             "on-marked-up becomes on_move, which applies to all regular backends",
@@ -295,16 +366,13 @@ fn address(
     server: &Server<'_>,
     host: &Host,
     vip: IpAddr,
-    resolver: &mut Resolver<'_>,
+    resolver: &Resolver,
     notes: &mut Notes,
 ) -> Result<IpAddr, String> {
     let address = match host {
         Host::Address(address) => *address,
         Host::Name(name) => {
-            let fallback = || server.options.get("init-addr")?.value.split(',').find_map(ipvs::parse_address);
-            let address = resolver
-                .address(name, Some(vip))
-                .or_else(|why| fallback().filter(|own| !own.is_unspecified()).ok_or(why))?;
+            let address = address_of_name(server, name, vip, resolver)?;
             notes.changed(&server.line.location, name.describe(address));
             address
         }
@@ -313,4 +381,23 @@ fn address(
         return Err("source NAT needs a server of the VIP's address family".to_owned());
     }
     Ok(address)
+}
+
+/// Returns the address by the first method of `init-addr` that gives one. With `resolvers`, DNS overrides them all.
+fn address_of_name(
+    server: &Server<'_>,
+    name: &HostName,
+    vip: IpAddr,
+    resolver: &Resolver,
+) -> Result<IpAddr, String> {
+    let list = server.options.get("init-addr").map_or("libc", |set| set.value);
+    // `last` stands for a state file.
+    let mut methods = list.split(',').filter(|method| *method != "last");
+    let fixed = |method| ipvs::parse_address(method).filter(|address| !address.is_unspecified());
+    let first = methods.clone().next().filter(|_| !server.options.has("resolvers"));
+    match first.filter(|method| *method != "libc") {
+        Some(method) => fixed(method)
+            .ok_or_else(|| "init-addr gives it no address, so HAProxy does not use it".to_owned()),
+        None => resolver.address(name, Some(vip)).or_else(|why| methods.find_map(fixed).ok_or(why)),
+    }
 }

@@ -1,11 +1,11 @@
 //! Collects the settings of a `frontend`, `backend` or `listen` section, with those that it inherits.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use super::bind::{self, Bind};
 use super::check_lines::CheckLines;
-use super::keywords::{self, Absence, HTTP_RULE, TUNING};
+use super::keywords::{self, HTTP_RULE, TUNING};
 use super::sections::{Line, Section};
 use super::server::{self, Options, Server, Setting};
 use super::{Obstacle, values};
@@ -31,16 +31,24 @@ pub(super) struct Proxy<'a> {
     pub(super) balance: Option<&'a Line>,
     pub(super) sticks: Vec<&'a Line>,
     pub(super) stick_table: Option<&'a Line>,
+    /// The last `force-persist` or `ignore-persist` line.
+    pub(super) persist_rule: Option<&'a Line>,
+    /// The line `option persist`.
+    pub(super) persist_option: Option<&'a Line>,
     pub(super) retries: Option<Setting<'a>>,
     pub(super) redispatches: bool,
     pub(super) uses_all_backups: bool,
     pub(super) connect_timeout: Option<Duration>,
     pub(super) check_timeout: Option<Duration>,
     pub(super) check: CheckLines<'a>,
+    /// See [`Section::skips_verification`].
+    pub(super) skips_verification: bool,
     pub(super) servers: Vec<Server<'a>>,
     default_server: Options<'a>,
     /// The reasons why the section cannot be imported, whatever its addresses are.
     pub(super) obstacles: Vec<Obstacle>,
+    /// The obstacles that `no option` would remove, by the option's name.
+    option_obstacles: BTreeMap<&'a str, Obstacle>,
     /// The notes that apply if the section is imported.
     pub(super) notes: Notes,
 }
@@ -53,8 +61,11 @@ impl<'a> Proxy<'a> {
         // The last mode also applies to the lines before it.
         let mode =
             chain.iter().flat_map(|section| section.lines.iter().rev()).find(|line| line.keyword() == "mode");
-        let mut proxy =
-            Self { is_http: mode.is_some_and(|line| line.words() == ["mode", "http"]), ..Self::default() };
+        let mut proxy = Self {
+            is_http: mode.is_some_and(|line| line.words() == ["mode", "http"]),
+            skips_verification: section.skips_verification,
+            ..Self::default()
+        };
         for section in chain.into_iter().rev() {
             proxy.has_statistics = false;
             proxy.check.begin_section();
@@ -63,6 +74,7 @@ impl<'a> Proxy<'a> {
                 proxy.obstacles.extend(result.err());
             }
         }
+        proxy.obstacles.extend(std::mem::take(&mut proxy.option_obstacles).into_values());
         for server in &proxy.servers {
             server.options.note_absent(&mut proxy.notes, &mut proxy.obstacles);
         }
@@ -91,6 +103,11 @@ impl<'a> Proxy<'a> {
         self.has_statistics |= words[0] == "stats" || words.contains(&"prometheus-exporter");
         if self.is_http && changes_http(&words) {
             return Err(line.obstacle(HTTP_RULE));
+        }
+        match words[..] {
+            ["force-persist" | "ignore-persist", ..] => self.persist_rule = Some(line),
+            ["option", "persist", ..] => self.persist_option = Some(line),
+            _ => {}
         }
         match words[..] {
             ["mode", _] => {}
@@ -134,12 +151,17 @@ impl<'a> Proxy<'a> {
             ["no", "log"] => self.has_no_log = true,
             ["log", ..] => self.has_no_log = false,
             ["redispatch"] => self.redispatches = true,
-            ["option", name, ..] => self.option(name, line)?,
+            ["option", name, ..] => {
+                if let Err(obstacle) = self.option(name, line) {
+                    self.option_obstacles.insert(name, obstacle);
+                }
+            }
             ["no" | "default", "option", name, ..] => match name {
                 "redispatch" => self.redispatches = false,
                 "allbackups" => self.uses_all_backups = false,
                 "tcplog" | "httplog" => self.log_format = None,
-                _ => {}
+                "persist" => self.persist_option = None,
+                _ => _ = self.option_obstacles.remove(name),
             },
             _ => {
                 let absence = keywords::absence(words[0], self.is_http)
@@ -161,7 +183,7 @@ impl<'a> Proxy<'a> {
             }
             _ => {
                 let absence = keywords::absence(&format!("option-{name}"), self.is_http);
-                let absence = absence.unwrap_or(Absence::Noted("the import does not know it"));
+                let absence = absence.ok_or_else(|| line.obstacle(keywords::unknown(name)))?;
                 absence.report(&format!("option {}", keywords::named(name)), line, &mut self.notes)?;
             }
         }

@@ -80,6 +80,8 @@ pub(super) struct Section {
     /// The index of the section from which this one inherits.
     pub(super) defaults: Option<usize>,
     pub(super) lines: Vec<Line>,
+    /// True after `ssl-server-verify none` in `global`. A server's certificate is then verified only with `verify required`.
+    pub(super) skips_verification: bool,
     /// The number of its lines' words with those that it inherits. Each section counts as one more.
     size: usize,
 }
@@ -188,6 +190,7 @@ struct Reader {
     place: Place,
     last_defaults: Option<usize>,
     named_defaults: HashMap<String, usize>,
+    skips_verification: bool,
     lines: usize,
     words: usize,
     bytes: usize,
@@ -208,6 +211,9 @@ impl Reader {
         let Words { words, has_variable, has_secret, has_opaque_variable, unset, defaulted } = words;
         let keyword = words[0].as_str();
         refuse_garbled(keyword, &location)?;
+        if keyword == "ssl-server-verify" && matches!(self.place, Place::Global) {
+            self.skips_verification = words.get(1).is_some_and(|value| value == "none");
+        }
         let kind = match keyword {
             "defaults" => Some(Kind::Defaults),
             "frontend" => Some(Kind::Frontend),
@@ -337,6 +343,7 @@ impl Reader {
             location,
             defaults,
             lines: Vec::new(),
+            skips_verification: self.skips_verification,
             size,
         });
         if let Some(address) = address {

@@ -10,14 +10,16 @@ use crate::notes::Notes;
 /// The options that the import reads, without and with a value.
 const FLAGS: &str = "agent-check backup check check-send-proxy check-ssl check-via-socks4 disabled non-stick ssl send-proxy \
     send-proxy-v2 send-proxy-v2-ssl send-proxy-v2-ssl-cn";
-const SETTINGS: &str = "addr check-proto check-sni crt downinter fall fastinter id init-addr inter maxconn namespace observe \
+const SETTINGS: &str = "addr ca-file check-proto check-sni crt downinter fall fastinter id init-addr inter maxconn namespace observe \
     on-marked-down on-marked-up port resolvers rise slowstart socks4 source track usesrc verify weight";
 
 /// The options that the import does not read, without and with a value. [`ABSENT`] has the reason for each.
-const MINOR_FLAGS: &str = "allow-0rtt force-sslv3 force-tlsv1* no-* ssl-reuse tfo tls-tickets";
-const MINOR_SETTINGS: &str = "agent-addr agent-inter agent-port agent-send alpn ca-file check-alpn ciphers ciphersuites \
-    cookie crl-file error-limit guid init-state interface log-proto max-reuse maxqueue minconn npn on-error pool-* proto \
-    proxy-v2-options redir resolve-* sni ssl-max-ver ssl-min-ver tcp-ut verifyhost ws";
+const MINOR_FLAGS: &str = "allow-0rtt force-sslv3 force-tlsv10 force-tlsv11 force-tlsv12 force-tlsv13 no-renegotiate \
+    no-ssl-reuse no-sslv3 no-tfo no-tls-tickets no-tlsv10 no-tlsv11 no-tlsv12 no-tlsv13 no-verifyhost ssl-reuse tfo tls-tickets";
+const MINOR_SETTINGS: &str = "agent-addr agent-inter agent-port agent-send alpn check-alpn ciphers ciphersuites cookie \
+    crl-file error-limit guid init-state interface log-proto max-reuse maxqueue minconn npn on-error pool-conn-name \
+    pool-low-conn pool-max-conn pool-purge-delay proto proxy-v2-options redir resolve-net resolve-opts resolve-prefer sni \
+    ssl-max-ver ssl-min-ver tcp-ut verifyhost ws";
 
 /// The options that have no counterpart.
 const ABSENT: &[(&str, Absence)] = &[
@@ -39,13 +41,9 @@ const ABSENT: &[(&str, Absence)] = &[
         "observe error-limit on-error",
         Absence::Noted("clients' errors do not fail a backend, unless you set eject_for"),
     ),
-    ("non-stick", Absence::Noted("affinity applies to all backends")),
     ("downinter", Absence::Noted("an unhealthy backend is checked at the usual interval")),
     ("init-state", Absence::Noted("a backend's first checks decide its state")),
-    (
-        "init-addr",
-        Absence::Harmless("the import resolves each name once, and otherwise takes the address in this list"),
-    ),
+    ("init-addr", Absence::Harmless("the import follows this list once")),
     (
         "agent-* proxy-v2-options",
         Absence::Harmless("HAProxy ignores these without agent-check or send-proxy"),
@@ -55,7 +53,9 @@ const ABSENT: &[(&str, Absence)] = &[
     (
         "allow-0rtt alpn ca-file check-alpn ciphers ciphersuites crl-file crt force-* no-* npn sni ssl-* tls-tickets verify \
          verifyhost",
-        Absence::Harmless("only a check can use TLS, with its own settings, and it verifies no certificate"),
+        Absence::Harmless(
+            "only a check can use TLS, and HAProxy verifies no certificate in this section's checks",
+        ),
     ),
 ];
 

@@ -4,11 +4,11 @@ use std::path::Path;
 
 use phalanx_config::{BytePattern, Exchange, HealthDefinition, SecretBytes};
 
-use super::Obstacle;
 use super::keywords::is_among;
 use super::probe::{Expect, unsupported_expect};
 use super::sections::Line;
 use super::words::hex_byte;
+use super::{Obstacle, plain_http};
 use crate::notes::Notes;
 use crate::{REDIS_QUIT, SecretFile};
 
@@ -83,7 +83,18 @@ pub(super) fn read(
         }
     }
     let Some(deciding) = deciding(&steps)? else { return Ok((check, None)) };
+    require_one_test(&steps, deciding, &request)?;
     let Step { line, sent, reply } = steps.remove(deciding);
+    let http = plain_http::request(&request[..sent]).filter(|_| !has_variable);
+    if let (Some(http), Reply::Contains(text), []) = (&http, &reply, &steps[..])
+        && let Some(check) = plain_http::expecting(http.clone(), text)
+    {
+        notes.changed(
+            &line.location,
+            "the rules become an HTTP check, which uses HTTP/1.1 and sends no header but Host",
+        );
+        return Ok((check, None));
+    }
     let (earlier, later) = steps.split_at(deciding);
     let (start, verified) = match reply {
         Reply::Contains(_) => redis_acknowledgements(earlier, &request),
@@ -132,7 +143,7 @@ pub(super) fn read(
     if request.is_empty() {
         return Ok((check, None));
     }
-    if has_variable || !is_public(&request) {
+    if has_variable || (http.is_none() && !is_public(&request)) {
         check.send_file = Some(path.to_string_lossy().into_owned());
         return Ok((check, Some(SecretFile { path: path.to_owned(), content: SecretBytes(request) })));
     }
@@ -141,6 +152,26 @@ pub(super) fn read(
         _ => check.send_hex = Some(BytePattern::from(&request[..]).to_string()),
     }
     Ok((check, None))
+}
+
+/// Fails unless each rule whose reply the check cannot test only shows that the server is alive.
+fn require_one_test(steps: &[Step<'_>], deciding: usize, request: &[u8]) -> Result<(), Obstacle> {
+    let reply = &steps[deciding].reply;
+    let is_ambiguous = steps[..deciding].iter().any(|earlier| earlier.reply == *reply);
+    let mut from = 0;
+    for (index, step) in steps.iter().enumerate() {
+        let command = String::from_utf8_lossy(&request[from..step.sent]).to_ascii_lowercase();
+        from = step.sent;
+        let is_greeting = step.sent == 0;
+        // A reply to further commands in the same request comes too late to matter.
+        let first =
+            if command.starts_with('*') { command.lines().nth(2) } else { command.split_whitespace().next() };
+        let shows_life = matches!(first, Some("auth" | "select" | "ping" | "noop"));
+        if (index != deciding || is_ambiguous) && !is_greeting && !shows_life {
+            return Err(step.line.obstacle("its check expects several replies, which needs a script check"));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the bytes with which Redis acknowledges the leading `AUTH`, `SELECT` and `PING` steps, and the number of those.

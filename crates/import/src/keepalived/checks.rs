@@ -1,14 +1,16 @@
 //! Reads the checkers of a real server.
 
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use phalanx_config::{CheckProtocol, HealthDefinition, OnFailure};
 
+use super::http_check::Urls;
 use super::statement::{CHECKERS, Scope, Statement};
-use super::{Reader, defaults, http_check, leading_number, script_check, udp_check, unused};
+use super::{Reader, Unconverted, defaults, http_check, leading_number, script_check, udp_check, unused};
 use crate::definition::duration;
-use crate::ipvs::{self, Check};
+use crate::ipvs::{self, Check, Frontend, RealServer, VirtualServer};
 use crate::notes::At;
 
 /// The valid values of `interval`, `timeout` and `fall`.
@@ -16,28 +18,93 @@ pub(super) const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(100
 pub(super) const TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(60);
 pub(super) const MAX_FALL: u32 = 100;
 
-/// Reads the check of a real server.
-pub(super) fn read(real: &Statement, server: &Statement, reader: &mut Reader<'_>) -> Option<At<Check>> {
-    let mut kept = None;
-    for keyword in CHECKERS {
-        for checker in real.all(&[keyword]) {
-            if kept.is_some() {
-                reader.leave_out(checker, "a backend has only one check; a script check can combine several");
-                continue;
+/// Reads the check of `found`, which comes from the block `real` in the block `outer` of `server`.
+///
+/// A backend has one check, so all other checkers must only show that the server is alive.
+pub(super) fn read(
+    found: &RealServer,
+    real: &Statement,
+    outer: &Statement,
+    server: &mut VirtualServer,
+    reader: &mut Reader<'_>,
+) -> Option<At<Check>> {
+    let own_port = match server.frontends[..] {
+        [At { value: Frontend::Socket(_, port), .. }] if found.port == 0 => port,
+        _ => found.port,
+    };
+    let mut checkers: Vec<&Statement> =
+        CHECKERS.iter().flat_map(|keyword| real.all(&[keyword]).collect::<Vec<_>>()).collect();
+    checkers.sort_by_cached_key(|checker| only_shows_life(checker, found.address, own_port));
+    let is_alone = outer
+        .children()
+        .iter()
+        .filter(|child| child.is_real_server() || child.keyword == "sorry_server")
+        .nth(1)
+        .is_none();
+    let mut kept: Option<At<Check>> = None;
+    let mut lost = None;
+    for checker in checkers {
+        // If the kept check passes, its port is open.
+        let kept_port = kept.as_ref().and_then(|check| check.value.settings.port);
+        let is_dispensable =
+            [own_port].into_iter().chain(kept_port).any(|port| only_shows_life(checker, found.address, port));
+        let urls = Urls { is_on_own_port: connects_to(checker, found.address, own_port), is_alone };
+        let result = match kept {
+            None => check([checker, real, outer], urls, reader),
+            Some(_) => Err("a backend has only one check; a script check can combine several".into()),
+        };
+        match result {
+            Ok(check) => {
+                if checker.keyword == "misc_check"
+                    && server.scheduler.value == "fo"
+                    && let Some(line) = checker.last(&["misc_dynamic"])
+                {
+                    reader
+                        .obstruct(line, "the script's weights choose the server, and a check sets no weight");
+                }
+                kept = Some(checker.location.with(check));
             }
-            match check([checker, real, server], reader) {
-                Ok(check) => kept = Some(checker.location.with(check)),
-                Err(why) => reader.leave_out(checker, why),
+            Err(Unconverted::Ignored(why)) => reader.leave_out(checker, why),
+            Err(Unconverted::Lost(why)) if is_dispensable => {
+                lost = Some(checker.obstacle(why));
+                reader.leave_out(checker, why);
             }
+            Err(Unconverted::Lost(why)) => reader.obstruct(checker, why),
         }
+    }
+    if kept.is_none() {
+        server.lost_check = server.lost_check.take().or(lost);
     }
     kept
 }
 
+/// Returns true if a checker cannot tell a role of the server at this address and port.
+fn only_shows_life(checker: &Statement, address: IpAddr, port: u16) -> bool {
+    let expects_bytes = |child: &Statement| child.keyword == "require_reply" && child.peek(1).is_some();
+    let is_plain = match checker.keyword.as_str() {
+        "tcp_check" | "smtp_check" | "dns_check" | "ping_check" | "bfd_check" => true,
+        "udp_check" => !checker.children().iter().any(expects_bytes),
+        "http_get" | "ssl_get" => {
+            checker.children().iter().filter(|child| child.keyword == "url").all(http_check::is_front_page)
+        }
+        _ => false,
+    };
+    // Another port may be open only on a primary.
+    is_plain && connects_to(checker, address, port)
+}
+
+fn connects_to(checker: &Statement, address: IpAddr, port: u16) -> bool {
+    checker.children().iter().all(|child| match child.keyword.as_str() {
+        "connect_ip" => child.peek(1).and_then(ipvs::parse_address).is_none_or(|written| written == address),
+        "connect_port" => child.peek(1).and_then(leading_number::<u16>).is_none_or(|written| written == port),
+        _ => true,
+    })
+}
+
 /// Reads a checker, which inherits from its real server and its virtual server.
-fn check(blocks: [&Statement; 3], reader: &mut Reader<'_>) -> Result<Check, &'static str> {
+fn check(blocks: [&Statement; 3], urls: Urls, reader: &mut Reader<'_>) -> Result<Check, Unconverted> {
     let ([checker, real, server], scope) = (blocks, Scope(&blocks));
-    let probe = probe(scope, reader)?;
+    let probe = probe(scope, urls, reader)?;
     let interval = match seconds(scope, "delay_loop", reader) {
         Some(at) => limited(&at, "interval", &INTERVALS, reader),
         None => {
@@ -90,17 +157,17 @@ fn check(blocks: [&Statement; 3], reader: &mut Reader<'_>) -> Result<Check, &'st
 }
 
 /// Returns a check's kind, its request and the expected reply.
-fn probe(scope: Scope<'_>, reader: &mut Reader<'_>) -> Result<HealthDefinition, &'static str> {
+fn probe(scope: Scope<'_>, urls: Urls, reader: &mut Reader<'_>) -> Result<HealthDefinition, Unconverted> {
     let checker = scope.0[0];
     match checker.keyword.as_str() {
         "tcp_check" => Ok(HealthDefinition::default()),
         "smtp_check" => {
             let what = "SMTP_CHECK becomes a TCP check that waits for the greeting 220, but sends neither HELO nor QUIT";
             reader.notes.changed(&checker.location, what);
-            Ok(HealthDefinition { expect: Some("220 ".to_owned()), ..Default::default() })
+            Ok(HealthDefinition { expect: Some(ipvs::SMTP_GREETING.to_owned()), ..Default::default() })
         }
-        "udp_check" => udp_check::probe(checker, reader),
-        "http_get" | "ssl_get" => http_check::probe(scope, reader),
+        "udp_check" => Ok(udp_check::probe(checker, reader)?),
+        "http_get" | "ssl_get" => http_check::probe(scope, urls, reader),
         "dns_check" => {
             let query_name = reader.name(checker.first(&["name"])).map(|at| at.value);
             let written = reader
@@ -113,7 +180,7 @@ fn probe(scope: Scope<'_>, reader: &mut Reader<'_>) -> Result<HealthDefinition, 
             Ok(HealthDefinition { kind: CheckProtocol::Dns, query_name, query_type, ..Default::default() })
         }
         "misc_check" => script_check::probe(checker, reader),
-        _ => Err("Phalanx has no such check; use a script check"),
+        _ => Err("Phalanx has no such check; use a script check".into()),
     }
 }
 

@@ -4,31 +4,48 @@ use phalanx_config::{CheckProtocol, HealthDefinition};
 use regex_syntax::hir::HirKind;
 
 use super::statement::{Scope, Statement};
-use super::{Reader, defaults, quoting};
+use super::{Reader, Unconverted, defaults, quoting};
 use crate::notes::At;
 use crate::{definition, ipvs};
 
+/// The facts that decide which further URLs of a checker only show that the server is alive.
+#[derive(Clone, Copy)]
+pub(super) struct Urls {
+    /// True if the checker connects to the port that serves the clients.
+    pub(super) is_on_own_port: bool,
+    /// True if the virtual server has no other server.
+    pub(super) is_alone: bool,
+}
+
 /// Reads the checker that is innermost in `scope`.
-pub(super) fn probe(scope: Scope<'_>, reader: &mut Reader<'_>) -> Result<HealthDefinition, &'static str> {
+pub(super) fn probe(
+    scope: Scope<'_>,
+    facts: Urls,
+    reader: &mut Reader<'_>,
+) -> Result<HealthDefinition, Unconverted> {
     let checker = scope.0[0];
-    let (urls, pathless): (Vec<_>, Vec<_>) =
-        checker.all(&["url"]).partition(|url| url.children().iter().any(|child| child.keyword == "path"));
-    let (url, urls) =
-        urls.split_first().ok_or("it has no url block with a path, so keepalived ignores it too")?;
+    let has = |url: &Statement, keyword: &str| url.children().iter().any(|child| child.keyword == keyword);
+    let (mut urls, pathless): (Vec<_>, Vec<_>) = checker.all(&["url"]).partition(|url| has(url, "path"));
+    let only_shows_life = |url: &Statement| {
+        facts.is_on_own_port && (is_front_page(url) || facts.is_alone && has(url, "digest"))
+    };
+    urls.sort_by_key(|url| only_shows_life(url));
+    let (url, urls) = urls
+        .split_first()
+        .ok_or(Unconverted::Ignored("it has no url block with a path, so keepalived ignores it too"))?;
     for other in pathless {
         reader.leave_out(other, "it has no path, so keepalived ignores it too");
     }
     for other in urls {
-        reader.leave_out(other, "a check requests only the first URL; a script check can request several");
+        let why = "a check requests only one URL; a script check can request several";
+        if only_shows_life(other) { reader.leave_out(other, why) } else { reader.obstruct(other, why) }
     }
     let path = url.last(&["path"]);
-    if let Some(statement) =
-        path.filter(|path| path.argument(0).is_some_and(|text| reader.passwords.in_url(text)))
-    {
-        let why = "the URL seems to have a password, which is never copied, so the check only connects";
-        reader.notes.lost(&statement.location, "the HTTP request", why);
-        url.dismiss();
-        return Ok(HealthDefinition::default());
+    if path.and_then(|path| path.argument(0)).is_some_and(|text| reader.passwords.in_url(text)) {
+        return Err(
+            "its URL seems to have a password, which is never copied: use a script that reads it from a file"
+                .into(),
+        );
     }
     let path =
         reader.value(path, "a path", |text| (!ipvs::has_delimited_variable(text)).then(|| text.to_owned()));
@@ -61,6 +78,15 @@ pub(super) fn probe(scope: Scope<'_>, reader: &mut Reader<'_>) -> Result<HealthD
         expect_body: body(url, reader),
         expect_md5: digest.map(|at| at.value),
         ..Default::default()
+    })
+}
+
+/// Returns true if a `url` block only asks whether `/` succeeds.
+pub(super) fn is_front_page(url: &Statement) -> bool {
+    url.children().iter().all(|child| match child.keyword.as_str() {
+        "path" => child.peek(1) == Some("/"),
+        "status_code" => child.peek(1).is_some_and(|status| status.starts_with("200")),
+        keyword => !["digest", "regex", "virtualhost"].contains(&keyword),
     })
 }
 
@@ -108,6 +134,9 @@ fn body(url: &Statement, reader: &mut Reader<'_>) -> Option<String> {
         reader.leave_out(regex, "it has spaces without quotes, so keepalived ignores it too");
         return None;
     }
+    for limit in url.all(&["regex_min_offset", "regex_max_offset"]) {
+        reader.obstruct(limit, "a check searches the whole body, so this needs a script check");
+    }
     if let Some(text) = pattern.as_deref().and_then(literal) {
         return Some(text);
     }
@@ -116,8 +145,10 @@ fn body(url: &Statement, reader: &mut Reader<'_>) -> Option<String> {
     if text.is_some() {
         reader.notes.changed(&regex.location, "a dot in the expression matches only a dot");
     } else {
-        let why = "expect_body takes only plain text that must occur, so the body is not checked";
-        reader.notes.left_out(&regex.location, "regex", why);
+        reader.obstruct(
+            regex,
+            "a check can only expect plain text that must occur, so this needs a script check",
+        );
     }
     text
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::statement::{Scope, Statement};
 use super::trackers::Definitions;
 use super::vrrp::Addresses;
-use super::{Reader, checks, leading_number, notify};
+use super::{Reader, checks, leading_number, notify, unused};
 use crate::floating::{Group, Instance, Tracker};
 use crate::notes::At;
 
@@ -63,6 +63,7 @@ pub(super) fn read(root: &Statement, instances: Vec<Addresses<'_>>, reader: &mut
                     .unwrap_or_default(),
                 hooks: outer.map(|outer| notify::read(outer, "GROUP", 0, reader)).unwrap_or_default(),
                 instances: Vec::new(),
+                obstacle: None,
             });
         }
         let group = &mut groups[position];
@@ -82,6 +83,16 @@ pub(super) fn read(root: &Statement, instances: Vec<Addresses<'_>>, reader: &mut
             trackers,
             hooks: notify::read(block, "INSTANCE", priority, reader),
         });
+        // The owner of the addresses accepts their packets in any case.
+        let accepts = block.last(&["accept", "no_accept"]);
+        if let Some(line) = accepts.filter(|line| line.keyword == "no_accept" && priority != OWNER) {
+            reader.obstruct(
+                line,
+                "keepalived drops all packets to the addresses, while the members would accept them",
+            );
+        }
+        outer.into_iter().chain([block]).for_each(|block| unused::find_obstacle(block, reader));
+        group.obstacle = group.obstacle.take().or(reader.obstacle.take());
     }
     note_failover_scripts(root, reader);
     groups

@@ -17,7 +17,8 @@ pub(super) fn read(block: &Statement, kind: &str, priority: u32, reader: &mut Re
         ["notify_master", "notify_backup", "notify_fault", "notify_stop", "notify"].map(|keyword| {
             let statement = block.first(&[keyword])?;
             let command = script_check::command(statement, reader);
-            let command = command.inspect_err(|why| reader.leave_out_entry(statement, why)).ok()?;
+            // A script may promote or demote the server, so the address must not move without it.
+            let command = command.inspect_err(|why| reader.lose_script(statement, *why)).ok()?;
             let account = &statement.arguments()[1..];
             if !account.is_empty() {
                 reader.refuse_if(account.iter().any(|word| ipvs::has_variable(word)), statement);
@@ -26,7 +27,7 @@ pub(super) fn read(block: &Statement, kind: &str, priority: u32, reader: &mut Re
                 reader.notes.review(&statement.location, what);
             }
             let run_as = users::of_words(account, &statement.location, reader);
-            let run_as = run_as.inspect_err(|why| reader.leave_out_entry(statement, why)).ok()?;
+            let run_as = run_as.inspect_err(|why| reader.lose_script(statement, *why)).ok()?;
             Some(statement.location.with(Program { command, run_as }))
         });
     // keepalived goes from FAULT to BACKUP, but a member releases a VIP only once.

@@ -45,6 +45,9 @@ pub(super) fn expand(
     Ok(preprocessor.lines)
 }
 
+/// The line that takes the place of a file that is included and does not exist.
+pub(super) const MISSING_FILE: &str = "include";
+
 struct Preprocessor<'a> {
     config_id: &'a str,
     files: &'a dyn Files,
@@ -190,6 +193,10 @@ impl Preprocessor<'_> {
             }
             self.spent.files += 1;
             self.notes.left_out(location, "include", why);
+            // A pattern may be meant to match nothing, but a plain name means that the input is incomplete.
+            if !include.pattern.contains(['*', '?', '[']) {
+                self.lines.push(location.with(MISSING_FILE.to_owned()));
+            }
         }
         for path in paths {
             let file = Location::file(&path);

@@ -6,24 +6,26 @@
 use phalanx_config::HealthDefinition;
 
 use super::statement::Statement;
-use super::{Reader, passwords, quoting, users};
+use super::{Reader, Unconverted, passwords, quoting, users};
 use crate::ipvs::{self, Program};
 
 /// A word that starts with one of these was probably written for a shell.
 const SHELL_OPERATORS: &[&str] = &["|", "&", ";", "<", ">", "2>", "1>"];
 
+const EMPTY: Unconverted = Unconverted::Ignored("its command is empty");
+
 /// Searches `PATH` for a program, as keepalived does. A Phalanx command starts with an absolute path.
 const PATH_SEARCH: &str = "/usr/bin/env";
 
-/// Runs a `misc_dynamic` script, for which only exit status 1 is a failure.
-const DYNAMIC_WRAPPER: [&str; 4] = ["/bin/sh", "-c", "\"$@\"; test $? -ne 1", "sh"];
+/// Runs a `misc_dynamic` script. Exit status 1 is a failure, and 2 sets the weight to 0. The shell reports a program that it
+/// cannot run by 126 or 127.
+const DYNAMIC_WRAPPER: [&str; 4] = ["/bin/sh", "-c", "\"$@\"; case $? in 1|2|126|127) exit 1; esac", "sh"];
 
-pub(super) fn probe(checker: &Statement, reader: &mut Reader<'_>) -> Result<HealthDefinition, &'static str> {
-    let path = checker.last(&["misc_path"]).ok_or("it has no misc_path")?;
+pub(super) fn probe(checker: &Statement, reader: &mut Reader<'_>) -> Result<HealthDefinition, Unconverted> {
+    let path = checker.last(&["misc_path"]).ok_or(Unconverted::Ignored("it has no misc_path"))?;
     let mut command = command(path, reader)?;
     if let Some(dynamic) = checker.last(&["misc_dynamic"]) {
-        let what = "misc_dynamic: only exit status 1 fails the check, as before, but no status sets the weight, so \
-                    status 2 no longer stops new connections";
+        let what = "misc_dynamic: no exit status sets the weight, so status 2, which stands for weight 0, fails the check";
         reader.notes.changed(&dynamic.location, what);
         command.splice(..0, DYNAMIC_WRAPPER.map(str::to_owned));
     }
@@ -31,21 +33,21 @@ pub(super) fn probe(checker: &Statement, reader: &mut Reader<'_>) -> Result<Heal
 }
 
 /// Reads the command that is the first argument of `path`.
-pub(super) fn command(path: &Statement, reader: &mut Reader<'_>) -> Result<Vec<String>, &'static str> {
+pub(super) fn command(path: &Statement, reader: &mut Reader<'_>) -> Result<Vec<String>, Unconverted> {
     let is_hook = path.keyword.starts_with("notify");
     let (location, [written, ignored @ ..]) = (&path.location, path.arguments()) else {
-        return Err("its command is empty");
+        return Err(EMPTY);
     };
     reader.refuse_if(ipvs::has_delimited_variable(written), path);
     let mut command = quoting::unquote(written)
         .and_then(|text| quoting::split(&text))
         .ok_or("its command has an unclosed quote or an invalid escape")?;
-    let program = command.first().ok_or("its command is empty")?;
+    let program = command.first().ok_or(EMPTY)?;
     if reader.passwords.in_command(&command) {
-        return Err(
-            "its command seems to have a password, which is never copied; add it yourself, and let the script \
-                    read the password from a file",
-        );
+        return Err(Unconverted::Lost(
+            "its command seems to have a password, which is never copied: let the script read that from a file, and import \
+             again",
+        ));
     }
     if passwords::may_have_login(&command) {
         let what = "an argument of the command looks like user:password, and the admin API shows commands: if it is a \

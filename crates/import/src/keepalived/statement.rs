@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 use crate::ipvs;
-use crate::notes::Location;
+use crate::notes::{Location, Obstacle};
 
 pub(super) struct Statement {
     pub(super) location: Location,
@@ -21,7 +21,7 @@ pub(super) struct Statement {
     is_dismissed: Cell<bool>,
 }
 
-/// All checkers. A backend has one check, so of several the first in this list is kept: it tests the most.
+/// All checkers, beginning with those that test the most.
 pub(super) const CHECKERS: &[&str] = &[
     "misc_check",
     "ssl_get",
@@ -170,6 +170,10 @@ impl Statement {
             is_plain && word.len() <= MAX_KEYWORD && word.starts_with(char::is_alphabetic)
         };
         self.peek(0).filter(is_keyword).unwrap_or("this line")
+    }
+
+    pub(super) fn obstacle(&self, why: &str) -> Obstacle {
+        self.location.with(format!("{}: {why}", self.label()))
     }
 
     pub(super) fn usage(&self) -> Usage {

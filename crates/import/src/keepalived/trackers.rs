@@ -3,8 +3,9 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
+use super::preprocessor::MISSING_FILE;
 use super::statement::{Scope, Statement};
-use super::{Reader, checks, leading_number, script_check, unused, users};
+use super::{Reader, Unconverted, checks, keywords, leading_number, script_check, users};
 use crate::floating::{Tracker, shell, shell_words};
 use crate::ipvs::Program;
 use crate::notes::At;
@@ -24,7 +25,9 @@ const NAME_BYTES: usize = 15;
 /// The `vrrp_script` and `vrrp_track_process` blocks by keyword and name, each with its content once it is tracked.
 pub(super) struct Definitions<'a> {
     blocks: HashMap<(&'a str, &'a str), &'a Statement>,
-    read: HashMap<(&'a str, &'a str), Option<Definition>>,
+    read: HashMap<(&'a str, &'a str), Result<Definition, Unconverted>>,
+    /// True if an included file is missing, which may have further blocks.
+    is_incomplete: bool,
 }
 
 /// A script, and the weight that it has unless an entry names another.
@@ -40,7 +43,8 @@ impl<'a> Definitions<'a> {
     pub(super) fn new(root: &'a Statement) -> Self {
         let blocks =
             root.children().iter().filter_map(|block| Some(((&*block.keyword, block.peek(1)?), block)));
-        Self { blocks: blocks.collect(), read: HashMap::new() }
+        let is_incomplete = root.children().iter().any(|child| child.keyword == MISSING_FILE);
+        Self { blocks: blocks.collect(), read: HashMap::new(), is_incomplete }
     }
 
     /// Reads the lists of `block`. With `ignores_weights`, the entries that have a weight are left out for that reason.
@@ -69,16 +73,16 @@ impl<'a> Definitions<'a> {
                 if let Some(why) = ignores_weights.filter(|_| weight.amount != 0) {
                     reader.leave_out(entry, why);
                 } else if trackers.len() == MAX_TRACKERS {
-                    reader.leave_out_entry(entry, "there are too many scripts; combine them in one");
+                    reader.obstruct(entry, "there are too many scripts; combine them in one");
                 } else {
                     trackers.push(tracker.location.with(weighted(tracker.value, weight)));
                 }
             }
         }
-        for list in block.all(&["track_file", "track_bfd"]) {
-            reader.leave_out_entry(
+        for list in block.all(&["track_file", "track_bfd"]).filter(|list| !list.children().is_empty()) {
+            reader.obstruct(
                 list,
-                "only a check, a tracker and the VIP's own link move it, so add a script",
+                "it chooses the machine, and has no counterpart: write a vrrp_script in its place",
             );
         }
         trackers
@@ -91,7 +95,11 @@ impl<'a> Definitions<'a> {
         reader: &mut Reader<'_>,
     ) -> Option<Definition> {
         let Some(block) = self.blocks.get(&key) else {
-            reader.leave_out(entry, &format!("no {} has this name, so keepalived ignores it too", key.0));
+            if self.is_incomplete {
+                reader.obstruct(entry, "it may be defined in the included file that is missing");
+            } else {
+                reader.leave_out(entry, &format!("no {} has this name, so keepalived ignores it too", key.0));
+            }
             return None;
         };
         if block.location.file == entry.location.file && block.location.line > entry.location.line {
@@ -101,21 +109,25 @@ impl<'a> Definitions<'a> {
         let read = || {
             block.argument(0);
             let tracker = if key.0 == "vrrp_script" { script(block, reader) } else { process(block, reader) };
-            let tracker = tracker.inspect_err(|why| reader.leave_out_entry(block, why)).ok()?;
+            let tracker = tracker?;
             let written =
                 block.last(&["weight"]).map(|line| [&["weight".to_owned()], line.arguments()].concat());
-            Some((block.location.with(tracker), weight(&written.unwrap_or_default(), Weight::default())))
+            Ok((block.location.with(tracker), weight(&written.unwrap_or_default(), Weight::default())))
         };
         let found = self.read.entry(key).or_insert_with(read).clone();
-        if found.is_none() {
+        if let Err(why) = found {
+            reader.lose_script(block, why);
             entry.dismiss();
         }
-        found
+        found.ok()
     }
 }
 
-fn script(block: &Statement, reader: &mut Reader<'_>) -> Result<Tracker, &'static str> {
-    let command = script_check::command(block.last(&["script"]).ok_or("it has no script")?, reader)?;
+fn script(block: &Statement, reader: &mut Reader<'_>) -> Result<Tracker, Unconverted> {
+    let command = script_check::command(
+        block.last(&["script"]).ok_or(Unconverted::Ignored("it has no script"))?,
+        reader,
+    )?;
     let scope = Scope(&[block]);
     let interval = checks::seconds(scope, "interval", reader)
         .map_or(DEFAULT_INTERVAL, |at| checks::limited(&at, "interval", &checks::INTERVALS, reader));
@@ -130,17 +142,20 @@ fn script(block: &Statement, reader: &mut Reader<'_>) -> Result<Tracker, &'stati
 }
 
 /// Returns a script that counts the processes with `pgrep`.
-fn process(block: &Statement, reader: &mut Reader<'_>) -> Result<Tracker, &'static str> {
-    let line = block.last(&["process"]).filter(|line| line.peek(1).is_some()).ok_or("it has no process")?;
+fn process(block: &Statement, reader: &mut Reader<'_>) -> Result<Tracker, Unconverted> {
+    let line = block
+        .last(&["process"])
+        .filter(|line| line.peek(1).is_some())
+        .ok_or(Unconverted::Ignored("it has no process"))?;
     reader.refuse_if(line.has_variable(), line);
     let words = line.arguments();
     if reader.passwords.in_command(words) {
-        return Err("its process seems to have a password, which is never copied");
+        return Err("its process seems to have a password, which is never copied".into());
     }
     let matching = block.last(&["param_match"]).map(|line| line.argument(0));
     let is_full = block.last(&["full_command"]).is_some() || words.len() > 1 || matching.is_some();
     if !is_full && words[0].len() > NAME_BYTES {
-        return Err("a process's name has at most 15 bytes, so add full_command");
+        return Err("a process's name has at most 15 bytes, so add full_command".into());
     }
     let end = match matching {
         Some(Some("initial")) => "",
@@ -174,7 +189,7 @@ fn process(block: &Statement, reader: &mut Reader<'_>) -> Result<Tracker, &'stat
 fn interface(block: &Statement, entry: &Statement, reader: &mut Reader<'_>) -> Option<Definition> {
     let own = block.children().iter().rfind(|child| child.keyword == "interface").and_then(|one| one.peek(1));
     if entry.peek(0) == own && entry.peek(1).is_none() {
-        reader.notes.harmless(&entry.location, "track_interface", unused::NOT_NEEDED);
+        reader.notes.harmless(&entry.location, "track_interface", keywords::NOT_NEEDED);
         entry.dismiss();
         return None;
     }

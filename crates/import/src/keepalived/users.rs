@@ -2,15 +2,15 @@
 
 use phalanx_config::{Environment, RunAs};
 
-use super::Reader;
 use super::statement::Statement;
+use super::{Reader, Unconverted};
 use crate::notes::Location;
 
 /// keepalived's default, if the host has this user.
 const DEFAULT_USER: &str = "keepalived_script";
 
 /// The user of a script, which is `None` for root, or why keepalived does not run the script.
-pub(super) type User = Result<Option<RunAs>, &'static str>;
+pub(super) type User = Result<Option<RunAs>, Unconverted>;
 
 /// Returns the user of the scripts that name none.
 pub(super) fn default(root: &Statement, host: &dyn Environment, reader: &mut Reader<'_>) -> User {
@@ -20,10 +20,10 @@ pub(super) fn default(root: &Statement, host: &dyn Environment, reader: &mut Rea
     let implied = if host.has_user(DEFAULT_USER) {
         Ok(Some(RunAs { user: DEFAULT_USER.to_owned(), group: None }))
     } else if is_secure {
-        Err(
+        Err(Unconverted::Ignored(
             "keepalived does not run it either, because of enable_script_security: it names no user, and this host has \
              no user keepalived_script; if it should run, set script_user and import again",
-        )
+        ))
     } else {
         Ok(None)
     };

@@ -7,7 +7,7 @@ use std::time::Duration;
 use phalanx_config::Protocol;
 
 use super::statement::{Scope, Statement};
-use super::{Reader, checks, defaults, frontends, leading_number, scheduling, unused};
+use super::{Reader, checks, defaults, frontends, keywords, leading_number, scheduling, unused};
 use crate::ipvs::{Director, Frontend, Method, RealServer, VirtualServer};
 use crate::limits::{self, MAX_SERVICES};
 use crate::notes::{At, Refusal};
@@ -34,8 +34,12 @@ pub(super) fn read_all(
         if block.children().iter().filter(|child| !child.is_real_server()).count() > MAX_SETTINGS {
             return Err(block.location.refuse(format!("this block has more than {MAX_SETTINGS} settings")));
         }
-        match virtual_server(block, &groups, &mut total, reader) {
+        let found = virtual_server(block, &groups, &mut total, reader);
+        unused::find_obstacle(block, reader);
+        let obstacle = reader.obstacle.take();
+        match found {
             Ok(mut server) => {
+                server.obstacle = obstacle;
                 server.idle_timeout.clone_from(&timeouts[usize::from(server.protocol == Protocol::Udp)]);
                 director.virtual_servers.push(server);
             }
@@ -82,15 +86,17 @@ fn virtual_server(
         let found = real_server(real, real.last(&["lvs_method"]), default, reader).map(|mut found| {
             let own = reader.setting(Scope(&[real]), &["weight"], "a number", leading_number);
             found.weight = own.as_ref().or(inherited.as_ref()).map_or(found.weight, |at| at.value);
-            found.check = checks::read(real, block, reader);
+            found.check = checks::read(&found, real, block, &mut server, reader);
             found
         });
+        server.lost_real_servers += usize::from(found.is_none());
         server.real_servers.extend(found);
     }
     if server.real_servers.is_empty() && block.all(&["real_server"]).next().is_some() {
         return Err("none of its real servers is left");
     }
-    server.real_servers.extend(sorry_server(block, default, reader));
+    let sorry = sorry_server(block, default, &server.real_servers, reader);
+    server.real_servers.extend(sorry);
     Ok(server)
 }
 
@@ -120,19 +126,31 @@ fn protocol(
 }
 
 /// Reads the `sorry_server`, and the settings that say when it is used.
-fn sorry_server(block: &Statement, default: Method, reader: &mut Reader<'_>) -> Option<RealServer> {
+fn sorry_server(
+    block: &Statement,
+    default: Method,
+    reals: &[RealServer],
+    reader: &mut Reader<'_>,
+) -> Option<RealServer> {
     let sorry = block.last(&["sorry_server"]);
-    // Without a sorry server, the quorum only triggers hooks. A quorum of 1 allows no hysteresis.
-    let is_raised = |child: &Statement| child.keyword == "quorum" && child.peek(1) != Some("1");
-    if sorry.is_none() || !block.children().iter().any(is_raised) {
-        block.all(&["quorum", "hysteresis"]).for_each(|statement| reader.skip(statement, unused::NO_EFFECT));
+    let quorum = block.last(&["quorum"]);
+    let number = |line: Option<&Statement>| leading_number::<u32>(line?.peek(1)?);
+    // A quorum of 1 allows no hysteresis.
+    let needed = number(quorum)
+        .filter(|quorum| *quorum > 1)
+        .map_or(1, |quorum| quorum.saturating_add(number(block.last(&["hysteresis"])).unwrap_or(0)));
+    let is_too_light = |real: &RealServer| (1..needed).contains(&real.weight);
+    // Without a sorry server, the quorum only triggers hooks.
+    if let Some(quorum) = quorum.filter(|_| sorry.is_some() && reals.iter().any(is_too_light)) {
+        let why = "it takes healthy servers out of use, while a service uses its regular backends as long as one is healthy";
+        reader.obstruct(quorum, why);
+        block.all(&["hysteresis"]).for_each(Statement::dismiss);
+    } else {
+        block
+            .all(&["quorum", "hysteresis"])
+            .for_each(|statement| reader.skip(statement, keywords::NO_EFFECT));
     }
     let found = real_server(sorry?, block.last(&["sorry_server_lvs_method"]), default, reader)?;
-    if block.last(&["sorry_server_inhibit"]).is_none() {
-        let what =
-            "the sorry server becomes a spare, which keeps its connections when a regular backend returns";
-        reader.notes.changed(&found.location, what);
-    }
     Some(RealServer { is_sorry_server: true, ..found })
 }
 

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 
 use super::statement::Statement;
-use super::{Reader, unused};
+use super::{Reader, keywords};
 use crate::ipvs::{self, Director, FirewallMark, FloatingAddress, Frontend};
 use crate::notes::At;
 
@@ -77,7 +77,7 @@ fn floating_address(
     let device =
         options.windows(2).find(|pair| pair[0] == "dev").map(|pair| entry.location.with(pair[1].clone()));
     if options.len() > if device.is_some() { 2 } else { 0 } {
-        reader.notes.harmless(&entry.location, "the options of an address", unused::NOT_NEEDED);
+        reader.notes.harmless(&entry.location, "the options of an address", keywords::NOT_NEEDED);
     }
     let interface = device.or_else(|| interface.cloned());
     Some(FloatingAddress { location: entry.location.clone(), address, prefix, interface, is_vip: false })

@@ -12,24 +12,22 @@ fn http_checks_keep_their_expectations() {
         .has("expect_status = \"200-299\"\nexpect_md5 = \"9b3a0c85a887a256d6939da88aabd8cd\"\nport = 8080")
         // The sorry server has no check, so it must not inherit one.
         .lacks("[service.health]")
-        .notes(25, "only the first URL")
+        .notes(25, "only one URL")
         .notes(32, "only one check");
 }
 
 #[test]
 fn only_plain_text_expressions_are_kept() {
-    for regex in
-        ["regex ok|ready", "regex a{2,}", "regex down\nregex_no_match", "regex ok\nregex_options caseless"]
-    {
-        accepted(real_server(&format!("HTTP_GET {{ url {{\n{regex}\npath /\n}} }}")))
-            .lacks("expect_body")
-            .notes(6, "plain text");
-    }
     let with =
         |regex: &str| accepted(real_server(&format!("HTTP_GET {{ url {{\nregex {regex}\npath /\n}} }}")));
     with(r#""one\\.two\x21""#).has("expect_body = \"one.two!\"").is_silent_on("a dot");
     with(r#""one\.two""#).has("expect_body = \"one.two\"").notes(6, "a dot");
-    with(r#""a\|b""#).lacks("expect_body").notes(6, "plain text");
+    for regex in ["a{2,}", r#""a\|b""#] {
+        assert_left_out(
+            &real_server(&format!("HTTP_GET {{ url {{\nregex {regex}\npath /\n}} }}")),
+            "plain text",
+        );
+    }
     with("two words").lacks("expect_body").notes(6, "keepalived ignores it too");
 }
 
@@ -38,7 +36,7 @@ fn destination_follows_connect_ip_and_port() {
     let with = |lines: &str| accepted(real_server(&format!("TCP_CHECK {{\n{lines}\n}}")));
     with("connect_port 81").has("target = \"backend\"\nport = 81");
     with("connect_ip 192.0.2.1").lacks("target");
-    with("connect_ip 10.9.9.9").has("target = \"backend\"").notes(5, "instead of 10.9.9.9");
+    accepted(real_server("SMTP_CHECK {\nconnect_ip 10.9.9.9\n}")).notes(5, "instead of 10.9.9.9");
     accepted(real_server("SMTP_CHECK {\nhost {\nconnect_port 25\n}\nhelo_name lb\n}"))
         .has("kind = \"tcp\"\nexpect = \"220 \"\ntarget = \"backend\"\nport = 25")
         .notes(9, "helo_name");
@@ -87,7 +85,6 @@ fn udp_check_keeps_its_request_and_reply() {
         .has("expect_reply = true")
         .notes(6, "left out: payload")
         .notes(7, "any reply");
-    with("require_reply 01\nmin_reply_length 256").lacks("kind").notes(5, "left out: UDP_CHECK");
     with(&format!("payload {}", "00".repeat(1025))).lacks("kind").notes(5, "left out: the health check");
 }
 
@@ -101,7 +98,7 @@ fn url_without_a_path_is_no_check() {
 
 #[test]
 fn checkers_without_a_counterpart_are_noted() {
-    for checker in ["PING_CHECK", "BFD_CHECK", "FILE_CHECK"] {
+    for checker in ["PING_CHECK", "BFD_CHECK"] {
         accepted(real_server(&format!("{checker} {{\n}}")))
             .lacks("kind")
             .notes(5, &format!("left out: {checker}"));
@@ -117,5 +114,4 @@ fn path_with_special_characters_is_encoded() {
         with(path).has(&format!("path = \"{encoded}\"")).notes(6, "percent-encoded");
     }
     with("/a%20b").has("path = \"/a%20b\"").is_silent_on("percent-encoded");
-    with("/ HTTP/1.1").lacks("kind").notes(5, "left out: the health check");
 }

@@ -112,12 +112,15 @@ fn service_refuses_while_all_checks_fail() {
 fn quorum_matters_only_with_a_sorry_server() {
     let with = |lines: &str| accepted(server(&format!("{lines}\n{ONE}")));
     with("quorum 2").notes(3, "harmless: quorum");
-    with("quorum 1\nsorry_server 10.0.1.99 80")
-        .notes(3, "harmless: quorum")
-        .notes(4, "keeps its connections");
-    with("quorum 2\nsorry_server 10.0.1.99 80\nsorry_server_inhibit")
-        .notes(3, "left out: quorum")
-        .is_silent_on("keeps its connections");
+    with("quorum 1\nsorry_server 10.0.1.99 80").notes(3, "harmless: quorum");
+    assert_left_out(&server(&format!("quorum 2\nsorry_server 10.0.1.99 80\n{ONE}")), "quorum");
+}
+
+#[test]
+fn sorry_server_keeps_its_connections_only_beside_several_real_servers() {
+    let with = |lines: &str| accepted(server(&format!("sorry_server 10.0.1.99 80\n{ONE}\n{lines}")));
+    with("").notes(1, "resets the connections of the others").is_silent_on("keeps its connections");
+    with("real_server 10.0.1.22 80").notes(3, "keeps its connections").is_silent_on("resets");
 }
 
 #[test]

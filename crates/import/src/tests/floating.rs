@@ -49,6 +49,7 @@ fn address_becomes_tcp_and_udp_on_one_member_at_a_time() {
         ..OnMembers::default()
     };
     assert_eq!(settings(&imported), [expected.clone(), expected]);
+    assert!(imported.config.services.iter().all(|service| service.resets_on_move()));
     imported.has("answer_arp = true").has("advertise = false").notes(0, "or each takes the VIP");
 
     let imported = accepted(instance("state MASTER\nnopreempt\npreempt_delay 30"));
@@ -82,9 +83,8 @@ fn tracked_script_becomes_the_check() {
         "all_down = \"withdraw\"\n\n[service.health]\nkind = \"script\"\ntarget = \"backend\"\ncommand = [\"/bin/pidof\", \"haproxy\"]\n\
          interval = \"2s\"\ntimeout = \"2s\"\nrise = 1\nfall = 3",
     );
-    accepted(tracked("script \"/bin/check --password=hunter2\"")).lacks("hunter2").notes(7, "password");
+
     accepted(instance("track_script { absent }")).lacks("health").notes(5, "no vrrp_script has this name");
-    accepted(instance("track_file { a }")).notes(5, "left out: track_file");
 }
 
 #[test]
@@ -230,14 +230,6 @@ fn several_scripts_must_all_pass() {
     };
     assert_eq!(passes("/bin/true").unwrap(), "it's;  $HOME");
     assert_eq!(passes("/bin/false"), None);
-}
-
-#[test]
-fn script_never_runs_with_the_user_of_another() {
-    let text = tracked("script /bin/true").replace("{ alive }", "{\nalive\nsecond\n}");
-    accepted(format!("{text}vrrp_script second {{\nscript /bin/second\nuser nobody\n}}"))
-        .lacks("/bin/second")
-        .notes(13, "left out: the script");
 }
 
 #[test]

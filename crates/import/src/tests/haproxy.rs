@@ -41,7 +41,7 @@ impl Files for Site {
     }
 }
 
-fn usual() -> Options {
+pub(super) fn usual() -> Options {
     let variables = [("VIP", "10.0.1.100"), ("REDIS_PASSWORD", "hunter2")];
     Options {
         sources: vec!["10.0.1.224/29".parse().unwrap()],
@@ -51,7 +51,7 @@ fn usual() -> Options {
     }
 }
 
-fn run(text: &str, options: &Options) -> Outcome {
+pub(super) fn run(text: &str, options: &Options) -> Outcome {
     import(Input { path: Path::new("h.cfg"), bytes: text.as_bytes() }, options, &Site, &FakeHost)
 }
 
@@ -64,7 +64,7 @@ fn warnings(text: &str, options: &Options) -> Vec<String> {
 }
 
 /// A section with these lines, which `;` separates. Those before a `|` are in `defaults`.
-fn listen(lines: &str) -> String {
+pub(super) fn listen(lines: &str) -> String {
     let (defaults, own) = lines.split_once(" | ").unwrap_or(("", lines));
     format!("defaults\n{defaults}\nlisten a\nbind :80\n{own}\nserver s 10.0.1.21:81 check\n")
         .replace(';', "\n")
@@ -77,7 +77,7 @@ fn patroni_becomes_a_service_for_writes_and_one_for_reads() {
     imported
         .has("retries = 1\nall_down = \"refuse\"\nprimary_only = true")
         .has("method = \"OPTIONS\"\npath = \"/primary\"\nexpect_status = 200\nport = 8008\ninterval = \"2s 500ms\"")
-        .has("retry_interval = \"800ms\"\ntimeout = \"4s\"\nconnect_timeout = \"2s 500ms\"\nrise = 4\nfall = 3\non_failure = \"reset\"")
+        .has("retry_interval = \"800ms\"\ntimeout = \"4s 540ms\"\nconnect_timeout = \"3s 40ms\"\nrise = 4\nfall = 3\non_failure = \"reset\"")
         .has("balance = \"least_connections\"\nretries = 1\nall_down = \"refuse\"\nspares = \"first\"")
         .has("path = \"/read-only\"")
         .has("name = \"pg-a\"\naddress = \"10.0.1.21\"\nport = 6432\nweight = 1\nspare = true")
@@ -85,12 +85,102 @@ fn patroni_becomes_a_service_for_writes_and_one_for_reads() {
 }
 
 #[test]
-fn single_primary_is_only_suggested_for_a_check_of_the_primary() {
-    converted(&listen("option httpchk /primary"))
-        .lacks("single_primary")
-        .notes(3, "set single_primary = true");
-    converted(&listen("option httpchk /replica")).is_silent_on("single_primary");
-    converted(&listen("option httpchk /healthz")).is_silent_on("single_primary");
+fn role_is_taken_only_from_a_check_that_tells_it() {
+    for (lines, setting) in [
+        ("option httpchk /primary", Some("primary_only")),
+        ("option httpchk /replica", Some("replicas_only")),
+        ("option httpchk /healthz", None),
+        ("option httpchk /read-only-sync", None),
+        ("option httpchk /read-only-quorum", None),
+        ("option httpchk /primary;http-check expect string running", None),
+        ("option httpchk;default-server port 8008", Some("primary_only")),
+        (
+            r"option tcp-check;tcp-check send GET\ /primary\ HTTP/1.0\r\n\r\n;tcp-check expect string 200",
+            Some("primary_only"),
+        ),
+    ] {
+        let toml = converted(&listen(lines)).toml;
+        let found =
+            ["primary_only", "replicas_only", "may_be_empty"].into_iter().find(|name| toml.contains(name));
+        assert_eq!(found, setting, "{lines}");
+    }
+    let web = listen("option httpchk;default-server port 8008");
+    converted(&web.replace(":81", ":8008")).lacks("primary_only");
+    let services = converted(&web.replace(":81", "").replace("bind :80", "bind :80,:8008")).config.services;
+    assert_eq!(Vec::from_iter(services.iter().map(|service| service.is_primary_only())), [true, false]);
+}
+
+#[test]
+fn silent_server_loses_its_connections_no_sooner_than_in_haproxy() {
+    let resets = "on-marked-down shutdown-sessions";
+    // The times in which HAProxy gives up on a server that does not reply, and on one that does not accept.
+    for (lines, seconds) in [
+        (format!("option httpchk;timeout check 5s;default-server inter 3s {resets}"), [21, 15]),
+        (format!("option httpchk;timeout check 1s;default-server inter 9s {resets}"), [21, 21]),
+        (format!("default-server inter 3s fall 1 {resets}"), [3, 3]),
+        ("option httpchk /primary;default-server inter 4s fastinter 1s fall 2".to_owned(), [9, 9]),
+        ("server t 10.0.1.22 backup check fall 4;default-server fall 4".to_owned(), [14, 14]),
+    ] {
+        let check = converted(&listen(&lines)).config.services.remove(0).health.unwrap();
+        let until_down = |limit: std::time::Duration| {
+            (limit.max(check.retry_interval) * (check.fall - 1) + limit).as_secs()
+        };
+        assert_eq!([check.timeout, check.connect_timeout].map(until_down), seconds, "{lines}");
+    }
+    // Among equal servers, a slow one must fail as it does in HAProxy.
+    converted(&listen("option httpchk;timeout check 5s")).has("timeout = \"5s\"");
+}
+
+#[test]
+fn mss_applies_to_the_services_of_its_bind_line() {
+    let imported = converted(&listen("bind :81 mss 1360 backlog 9;bind :82 mss -100;bind :83 mss 100"));
+    let found: Vec<_> = imported.config.services.iter().map(|service| service.mss).collect();
+    assert_eq!(found, [None, Some(1360), Some(1360), Some(536)]);
+}
+
+#[test]
+fn plain_http_request_of_a_tcp_check_is_an_http_check() {
+    let check = |header: &str, expected: &str| {
+        converted(&listen(&format!(
+            r#"option tcp-check;tcp-check send "GET /up HTTP/1.1\r\n";tcp-check send "{header}\r\n\r\n";tcp-check expect string "{expected}""#
+        )))
+    };
+    check("Host: db", "HTTP/1.1 200 OK")
+        .has("kind = \"http\"\npath = \"/up\"\nhost = \"db\"\nexpect_status = 200");
+    // This text may be in a header or in the body.
+    check("Host: db", "synced").has(r#"send = "GET /up HTTP/1.1\r\nHost: db\r\n\r\n""#);
+    check("Authorization: hunter2", "200 OK").has("send_file = \"a.request\"").lacks("hunter2");
+}
+
+#[test]
+fn settings_that_choose_no_server_here_are_no_obstacle() {
+    for lines in [
+        "option forwardfor",
+        "default-server verify required ca-file /ca.pem",
+        "option httpchk;default-server check-ssl verify none ca-file /ca.pem",
+        "server t db resolvers dns",
+        "default-server resolvers dns;server t 10.0.1.22 backup",
+        "server t gone.invalid backup",
+        "option persist;stick-table type ip size 1k;stick on src",
+    ] {
+        converted(&listen(lines));
+    }
+    converted(&with_global(
+        "ssl-server-verify none",
+        "option httpchk;default-server check-ssl ca-file /ca.pem",
+    ));
+}
+
+#[test]
+fn init_addr_is_followed_in_its_order() {
+    for (options, address) in [
+        ("init-addr 10.0.1.30,libc", "10.0.1.30"),
+        ("init-addr last,libc,10.0.1.30", "10.0.1.29"),
+        ("init-addr 10.0.1.30 resolvers dns", "10.0.1.29"),
+        ("init-addr none", "10.0.1.21"),
+    ] {
+        assert_eq!(converted(&listen(&format!("server t db {options}"))).backends()[0], address, "{options}");
+    }
 }
 
 #[test]
@@ -235,7 +325,7 @@ fn settings_have_their_counterparts() {
     ] {
         converted(&listen(lines)).has(expected);
     }
-    converted(&listen("option allbackups;server t 10.0.1.22 backup")).lacks("spares");
+    converted(&listen("option allbackups;server t 10.0.1.22 backup;server u 10.0.1.23")).lacks("spares");
     converted("frontend f\nbind :80\nuse_backend b if { src 10.0.0.0/8 }\nbackend b\nserver s 10.0.1.21")
         .has("allowed_sources = [\"10.0.0.0/8\"]");
     converted(&format!(
@@ -250,7 +340,29 @@ fn section_is_left_out_if_it_would_serve_other_clients_or_servers() {
     for (lines, reason) in [
         ("bind :443 ssl crt /x.pem", "TLS"),
         ("bind :443 accept-proxy", "PROXY"),
+        ("bind :81 interface eth1", "one interface"),
+        ("option novel", "does not know"),
         ("default-server ssl", "TLS"),
+        ("option httpchk;default-server check-ssl verify required", "verifies"),
+        ("option httpchk;http-check connect ssl;default-server ca-file /ca.pem", "verifies"),
+        ("default-server check-ssl verify required", "verifies"),
+        ("server t gone.invalid;default-server backup", "take the place"),
+        ("balance first;server t gone.invalid", "take the place"),
+        ("server t gone.invalid backup;server u 10.0.1.23 backup", "take the place"),
+        ("server t db resolvers dns;default-server backup", "DNS chooses"),
+        ("stick-table type ip size 1;stick on dst;ignore-persist if TRUE", "follows the stick table"),
+        (
+            "stick-table type ip size 1;stick on dst;server t 10.0.1.22;server u 10.0.1.23 backup non-stick",
+            "non-stick",
+        ),
+        (
+            r"option tcp-check;tcp-check send WRITE\n;tcp-check expect string OK;tcp-check send PING\n;tcp-check expect string PONG",
+            "several replies",
+        ),
+        (
+            r"option tcp-check;tcp-check send AUTH\ a\n;tcp-check expect string OK;tcp-check send SET\n;tcp-check expect string OK",
+            "several replies",
+        ),
         ("mode http | ", "mode is not tcp"),
         ("tcp-request connection reject if { src_conn_cur ge 3 }", "more than src"),
         ("tcp-request content reject if { src -f absent }", "cannot read"),
@@ -432,7 +544,7 @@ fn each_untested_reply_has_a_note() {
         |rules: &str| converted(&listen(&format!("option tcp-check;{rules}").replace(';', ";tcp-check ")));
     check(r"expect string 220;send NOOP\r\n;expect string +OK").notes(8, "hangs or fails this rule passes");
     check(r"expect string +OK;send STAT\r\n;expect string up").notes(6, "fails only this rule passes");
-    check(r"send A\r\n;expect string +OK;send B\r\n;expect string +OK").notes(9, "same text");
+    check(r"send AUTH\ a\r\n;expect string +OK;send SELECT\ 1\r\n;expect string +OK").notes(9, "same text");
     check("expect min-recv 9 string up").notes(6, "min-recv");
 }
 
@@ -504,7 +616,7 @@ fn usual_differences_are_one_note_whose_link_explains_each() {
         .into_iter()
         .filter(|note| !note.is_summary())
         .collect();
-    assert!(matches!(&particular[..], [only] if only.message.contains("single_primary")), "{particular:#?}");
+    assert!(matches!(&particular[..], [only] if only.message.contains("primary_only")), "{particular:#?}");
 }
 
 #[test]
@@ -609,14 +721,18 @@ fn no_word_of_a_check_a_bind_or_a_server_is_dropped_without_a_note() {
 #[test]
 fn mode_http_converts_only_with_its_option_and_without_a_rule() {
     let options = Options { http_as_tcp: true, ..usual() };
-    let plain = listen("option forwardfor;errorfile 503 /503.http | mode http");
+    let plain = listen("option httpclose;errorfile 503 /503.http | mode http");
     assert_refused(&plain, "--http-as-tcp");
     Accepted::on(run(&plain, &options), &FakeHost)
-        .notes(2, "must not trust such a header")
+        .notes(2, "left out: option httpclose")
         .notes(3, "left out: errorfile")
         .notes(6, "all requests of a connection go to one server");
     for rule in [
         "http-request deny",
+        "option forwardfor",
+        "option originalto",
+        "option checkcache",
+        "option http-restrict-req-hdr-names reject",
         "redirect scheme https",
         "cookie id insert",
         "balance uri",
@@ -627,6 +743,7 @@ fn mode_http_converts_only_with_its_option_and_without_a_rule() {
         let outcome = run(&listen(&format!("mode http | {rule}")), &options);
         assert!(outcome.result.is_err(), "{rule}: {outcome:?}");
     }
+    assert!(run(&listen("mode http;option forwardfor | no option forwardfor"), &options).result.is_ok());
     // In mode tcp, HAProxy ignores the rule.
     converted(&listen("mode http | http-request deny;mode tcp"));
 }
@@ -647,19 +764,40 @@ fn backend_that_has_only_statistics_is_no_lost_service() {
 }
 
 #[test]
-fn stick_on_dst_becomes_a_primary_with_spares_and_manual_recovery() {
+fn stick_on_dst_becomes_a_primary_with_spares_that_stays_on_its_server() {
     let servers = "server t 10.0.1.22 check backup;server u 10.0.1.23 check";
     let imported =
         converted(&listen(&format!("stick on dst;stick-table type ip size 1;option allbackups;{servers}")));
     imported
         .has("spares = \"first\"")
-        .has("on_recovery = \"manual\"")
+        .has("on_recovery = \"stay\"")
         .notes(5, "put the one that HAProxy uses now");
     assert_eq!(imported.backends(), ["10.0.1.23", "10.0.1.21", "10.0.1.22"]);
     let spares: Vec<bool> =
         imported.config.services[0].backends.iter().map(|backend| backend.spare).collect();
     assert_eq!(spares, [false, true, true]);
     converted(&listen(&format!("balance first;{servers}"))).lacks("on_recovery");
+}
+
+#[test]
+fn any_constant_sticks_like_dst_and_non_stick_undoes_it() {
+    let with =
+        |lines: &str| converted(&listen(&format!("stick-table type integer size 1;stick on int(1);{lines}")));
+    with("server t 10.0.1.22 check").has("on_recovery = \"stay\"");
+    with("server t 10.0.1.22 check non-stick;default-server backup").has("on_recovery = \"stay\"");
+    with("server t 10.0.1.22 check backup non-stick").has("spare = true").lacks("on_recovery");
+    with("default-server non-stick;server t 10.0.1.22 check").lacks("spare").lacks("on_recovery");
+}
+
+#[test]
+fn single_server_with_backups_has_one_writer() {
+    let backups = "option allbackups;server t 10.0.1.22 backup;server u 10.0.1.23 backup";
+    let imported = converted(&listen(backups));
+    imported
+        .has("spares = \"first\"")
+        .lacks("keep")
+        .notes(3, "only the first backup")
+        .notes(3, "resets the connections");
 }
 
 #[test]
@@ -763,7 +901,8 @@ fn stray_character_is_named() {
     ] {
         assert_refused(&format!("{}global\n{header}\nbind :90\nserver t 10.0.1.22", listen("")), cause);
     }
-    converted(&listen("option httpchk\u{a0}/up")).notes(5, "no-break space");
+    converted(&listen("option httpchk /up\nhttp-check expect string a\u{a0}b")).notes(6, "no-break space");
+    assert_refused(&listen("option httpchk\u{a0}/up"), "no-break space");
     converted(&listen("http-check expect string “up”;option httpchk")).notes(5, "curly quote");
     converted(&listen("description a – b # “c”")).is_silent_on("this line has");
 }

@@ -49,11 +49,11 @@ fn checks_with_a_password_are_not_copied() {
     ] {
         let text = real_server(&format!("MISC_CHECK {{\nmisc_path \"{command}\"\n}}"));
         assert_hidden(&format!("{known}{text}"));
-        accepted(format!("{known}{text}")).notes(11, "seems to have a password");
+        assert_left_out(&format!("{known}{text}"), "seems to have a password");
     }
     let url = |path: &str| real_server(&format!("HTTP_GET {{\nurl {{\npath {path}\n}}\n}}"));
     assert_hidden(&url("/health?user=lb&password=hunter2"));
-    accepted(url("/health?token=hunter2")).has("kind = \"tcp\"").notes(7, "seems to have a password");
+    assert_left_out(&url("/health?token=hunter2"), "seems to have a password");
     // Negative control: other text is copied.
     accepted(url("/health?user=hunter2")).has("path = \"/health?user=hunter2\"");
 }

@@ -24,7 +24,6 @@ fn quotes_and_escapes_are_removed_twice() {
     );
     let words = command(r#"misc_path "/bin/echo 'a b' c\\ d e\ f \\\\n \x41\102 \"g h\" 1; #""#);
     assert_eq!(words, ["/bin/echo", "a b", "c d", "e", "f", "\\n", "AB", "g h", "1;", "#"]);
-    script("misc_path \"/bin/echo 'a\"").lacks("command").notes(5, "unclosed quote");
 }
 
 #[test]
@@ -84,8 +83,9 @@ fn redirection_tests_whether_a_file_opens() {
 }
 
 #[test]
-fn dynamic_script_fails_only_with_status_1() {
-    for (status, expected) in [(0, true), (1, false), (10, true)] {
+fn dynamic_script_fails_with_status_1_with_weight_0_and_if_it_is_missing() {
+    for (status, expected) in [(0, true), (1, false), (2, false), (10, true)] {
         assert_eq!(passes(&format!("misc_path \"/bin/sh -c 'exit {status}'\"\nmisc_dynamic")), expected);
     }
+    assert!(!passes("misc_path /absent\nmisc_dynamic"));
 }

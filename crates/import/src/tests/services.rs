@@ -72,12 +72,21 @@ fn ftp_data_connections_are_noted() {
 }
 
 #[test]
-fn failover_order_among_spares_is_noted_as_lost() {
-    const LOST: &str = "the order among the spares is lost";
-    let with = |lines: &str| accepted(server(&format!("lb_algo fo\n{TWO}\n{lines}")));
-    with("real_server 10.0.1.23 80 {\nweight 1\n}").notes(3, LOST);
-    with("sorry_server 10.0.1.99 80").notes(3, LOST);
-    with("real_server 10.0.1.23 80 {\nweight 2\n}").notes(3, "become spares").is_silent_on(LOST);
+fn failover_becomes_spares_in_the_order_of_their_weights() {
+    let with = |weight: u32| {
+        let third = format!("real_server 10.0.1.23 80 {{\nweight {weight}\n}}");
+        accepted(server(&format!("lb_algo fo\nsorry_server 10.0.1.99 80\n{TWO}\n{third}")))
+    };
+    for (weight, order) in
+        [(1, [21, 22, 23, 99]), (3, [21, 23, 22, 99]), (5, [23, 21, 22, 99]), (9, [23, 21, 22, 99])]
+    {
+        let imported = with(weight);
+        assert_eq!(imported.has("spares = \"first\"").backends(), order.map(|host| format!("10.0.1.{host}")));
+        let spares: Vec<bool> =
+            imported.config.services[0].backends.iter().map(|backend| backend.spare).collect();
+        assert_eq!(spares, [false, true, true, true]);
+        assert_eq!(imported.is_noted(3, "the one that was added last"), weight == 5);
+    }
 }
 
 #[test]

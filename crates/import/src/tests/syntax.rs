@@ -90,10 +90,10 @@ fn includes_are_relative_to_the_including_file() {
     write("conf.d/.hidden.conf", "real_server 10.0.1.99 80");
     write("x.inc", "real_server 10.0.1.23 80");
     write("y.inc", "real_server 10.0.1.24 80");
-    let main = write("main.conf", &server("include conf.d/*.conf\ninclude absent.conf"));
+    let main = write("main.conf", &server("include conf.d/*.conf\ninclude absent.*"));
     let imported = Accepted::on(from_disk(&main), &FakeHost);
     assert_eq!(imported.backends(), ["10.0.1.21", "10.0.1.22", "10.0.1.23", "10.0.1.24"]);
-    imported.notes(2, "a.conf:2: left out: novel_option").notes(4, "no file matches absent.conf");
+    imported.notes(2, "a.conf:2: left out: novel_option").notes(4, "no file matches absent.*");
 
     write("y.inc", "\ninclude conf.d/../main.conf");
     let refusal = from_disk(&main).result.unwrap_err().to_string();

@@ -47,7 +47,7 @@ scenarios!(
     no_server_is_reached_while_the_script_fails_everywhere,
     vip_outside_the_subnet_works,
     open_connection_to_a_dead_machine_is_reset,
-    move_with_a_notify_script_ends_the_former_servers_connections
+    move_ends_the_former_servers_connections
 );
 
 struct Machines {
@@ -236,10 +236,10 @@ fn open_connection_to_a_dead_machine_is_reset(mut machines: Machines) {
     assert_eq!(served_by(&stream).map_err(|error| error.kind()), Err(io::ErrorKind::ConnectionReset));
 }
 
-fn move_with_a_notify_script_ends_the_former_servers_connections(mut machines: Machines) {
+fn move_ends_the_former_servers_connections(mut machines: Machines) {
     machines.start(
         "vrrp_script a {\nscript \"/usr/bin/test ! -e @worse%\"\nweight -60\n}",
-        "track_script {\na\n}\nnotify_master /bin/true",
+        "track_script {\na\n}",
     );
     let stream = machines.open();
     machines.set_flag("worse1", true);

@@ -270,6 +270,8 @@ export interface BackendStatus {
   removed: boolean;
   /** True if the backend gets new flows only while no regular backend is usable. */
   spare: boolean;
+  /** True if `on_recovery = "stay"` keeps the backend drained until no other is usable. Otherwise absent. */
+  standby?: boolean;
   /** The result of this member's health checks. */
   health: BackendHealth;
   /** True if the backend has a health check that has not decided yet. `health` is then `unchecked`. */

@@ -89,7 +89,7 @@ settings! {
         /// writer. Open connections continue. It implies `primary_only`, and needs TCP, `[service.health]` and backends in
         /// `[[service.backend]]`.
         ///
-        /// Default: the value of `primary_only` where this field is valid, and `false` elsewhere.
+        /// Default: `false`; with `primary_only`, `true` where this field is valid.
         pub single_primary: Option<bool> => bool { default: false, read: boolean },
         /// If true, the check is meant to fail on a database's primary, so that failure is no problem.
         ///

@@ -195,7 +195,13 @@ impl ProvisionalDrains {
             }
             let own = before.get(now, &subject);
             let had_failed = own.is_some_and(is_failure);
-            let is_news = !had_failed && received.is_active(now);
+            // With `stay`, a standby's drain follows an operator's. Unless its author was absent, that is no failover.
+            let follows_operator = before
+                .latest(&subject)
+                .is_some_and(|set| set.cause().is_none() && set.value == OverrideValue::Drain)
+                && !received.is_provisional()
+                && self.contacts.absence_of(MemberId(received.version.member)).is_none();
+            let is_news = !had_failed && !follows_operator && received.is_active(now);
             let is_witness = is_news && self.is_witness(now, backend, received);
             if !received.is_provisional() {
                 let gap = self.contacts.gap_to(now, MemberId(received.version.member));

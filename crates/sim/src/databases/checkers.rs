@@ -411,8 +411,9 @@ impl World<'_> {
         };
         let Some(rival) = rival else { return };
         self.checkers.report.has_two_writers = true;
-        // Both sides of a partition may serve, but a member must report that afterwards.
-        if self.checkers.partitioned_at.is_none() {
+        // Both sides of a partition may serve, but a member must report that afterwards. An unplugged machine that
+        // has the primary and clients of its own is such a side.
+        if self.checkers.partitioned_at.is_none() && self.truth.is_online(member) {
             let what = format!(
                 "m{} sends a client to s{}, which lacks the writes of s{}",
                 member + 1,

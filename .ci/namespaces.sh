@@ -10,7 +10,8 @@ area_options=()
 step_install() {
     install_packages bind9-dnsutils bird2 build-essential conntrack curl etcd-server frr gobgpd haproxy iperf3 iproute2 \
         iputils-ping jq keepalived mariadb-server nftables nginx-light openssl patroni pdns-backend-bind pdns-server postgresql \
-        python3-etcd python3-grpcio python3-venv redis-server tftpd-hpa unbound vsftpd wireguard-go wireguard-tools wrk
+        python3-etcd python3-grpcio python3-venv redis-server tftpd-hpa unbound vsftpd wireguard-go wireguard-tools wrk \
+        dbus iptables python3-dbus python3-gi systemd ufw
     mkdir -p "$tools/bin"
     cd "$tools" || return
     # Installing the Prometheus package would start a server.
@@ -19,6 +20,13 @@ step_install() {
         apt-get download -qq -o APT::Sandbox::User=root prometheus
         dpkg-deb --extract prometheus_*.deb prometheus
         ln -sf "$PWD"/prometheus/usr/bin/{prometheus,promtool} bin/
+    fi
+    # Installing firewalld would start it.
+    if [[ ! -d firewalld ]]; then
+        install_packages gir1.2-nm-1.0 python3-nftables
+        rm -f ./*firewall*.deb
+        apt-get download -qq -o APT::Sandbox::User=root firewalld python3-firewall
+        for package in ./*firewall*.deb; do dpkg-deb --extract "$package" firewalld; done
     fi
     [[ -x venv/bin/pip ]] || python3 -m venv venv
     venv/bin/pip install --quiet --disable-pip-version-check openapi-python-client==0.29.1 \
@@ -35,7 +43,7 @@ step_optimised() {
 # namespace_tests FORWARDER PROFILE [OPTION]...: tests the release build. The gate tests the dev build, which needs more CPU time.
 namespace_tests() {
     needs install build optimised
-    PATH=$tools/venv/bin:$PATH PHALANX_FORWARDER=$1 PHALANX_PROGRAM=$optimised \
+    PATH=$tools/venv/bin:$PATH PHALANX_FORWARDER=$1 PHALANX_PROGRAM=$optimised PHALANX_FIREWALLD=$tools/firewalld \
         nextest run --profile "$2" "${area_options[@]}" "${@:3}"
 }
 

@@ -380,6 +380,7 @@ fn forwarder(subject: Subject, interface: u32, object: Option<PathBuf>) -> Resul
         data_address: plan.members[0].address,
         pins: None,
         object,
+        asks_firewall: false,
     };
     let mut hops = World::default().next_hops(interface);
     hops.members.resize(plan.members.len(), hops.members[0]);

@@ -368,6 +368,14 @@ codes! {
     HostSetup = "host_setup" Warning
         "A member cannot install a routing rule, a filter or a socket that it needs"
         "Remove the cause that the problem names, such as a missing capability";
+    /// See [a port that was never opened](../set-up/firewall.md#a-port-that-was-never-opened).
+    FirewallClosed = "firewall_closed" Warning
+        "A member's firewall has never admitted a client of a service, so the member leaves the VIP to its peers"
+        "Open the service's port on that member";
+    /// See [a port that was never opened](../set-up/firewall.md#a-port-that-was-never-opened).
+    FirewallRefusesClients = "firewall_refuses_clients" Critical
+        "A member's firewall has refused all clients of a service that have entered there"
+        "Open the service's port on that member, or set `forwarder.bypass_firewall`";
     TablesRejected = "tables_rejected" Critical
         "A member's forwarder rejects new tables, so changes of members and backends do not take effect there"
         "Raise the limit that the problem names, and restart the member";

@@ -150,7 +150,8 @@ impl Advertiser {
     /// Checks the member's readiness, and returns the result. Call it four times per second.
     pub fn poll(&self, now: Instant) -> Arc<Advertisements> {
         self.change(|state| {
-            let is_ready = self.readiness.current().obstacles.is_empty();
+            let is_ready =
+                self.readiness.current().obstacles.is_empty() && !state.inputs.awaits_firewall_test;
             state.unready_since = (!is_ready).then(|| state.unready_since.unwrap_or(now));
             let in_grace = |since| state.inputs.ready && now.saturating_duration_since(since) < UNREADY_GRACE;
             let ready = state.unready_since.is_none_or(in_grace);
@@ -232,6 +233,16 @@ impl Advertiser {
     /// Sets the VIPs whose routes this member leaves to its peers.
     pub fn set_better_served(&self, vips: BTreeMap<IpAddr, BetterServed>) {
         self.change(|state| replace(&mut state.inputs.better_served, vips));
+    }
+
+    /// Keeps a starting member from advertising, until it knows which clients its host's firewall admits.
+    pub fn set_awaits_firewall_test(&self, awaits: bool) {
+        self.change(|state| replace(&mut state.inputs.awaits_firewall_test, awaits));
+    }
+
+    /// Sets the VIPs that this member leaves to its peers because of its host's firewall.
+    pub fn set_closed_vips(&self, vips: crate::ClosedVips) {
+        self.change(|state| replace(&mut state.inputs.closed_vips, vips));
     }
 
     /// Sets the VIPs that other sites may leave to this one, because it has a healthy backend for them.

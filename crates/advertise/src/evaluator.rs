@@ -18,7 +18,7 @@ use crate::backend_monitor::Backends;
 use crate::client_link::ClientLink;
 use crate::first_election::FirstElections;
 use crate::gateway_groups::Groups;
-use crate::handicap::Handicaps;
+use crate::handicap::{ClosedVips, Handicaps};
 use crate::hook_state::HookOffer;
 use crate::member_servers::{OwnServer, ServerOffer, Situation};
 use crate::router_evidence::{RouterEvidence, RouterTests};
@@ -40,6 +40,9 @@ pub(crate) struct Inputs {
     pub(crate) better_served: BTreeMap<IpAddr, BetterServed>,
     /// See [`Offer::with_healthy_backends`].
     pub(crate) with_healthy_backends: BTreeSet<IpAddr>,
+    /// The member has yet to test its services against its host's firewall, and counts as not ready.
+    pub(crate) awaits_firewall_test: bool,
+    pub(crate) closed_vips: ClosedVips,
     pub(crate) drained: bool,
     /// An override has drained this member's site, so it advertises no routes.
     pub(crate) site_drained: bool,
@@ -484,12 +487,16 @@ fn defer(
     path: Option<&RouterPath>,
     has_yielded: bool,
 ) {
-    let of_l2 = handicaps.of_l2(address, path, has_yielded);
+    let closed = inputs.closed_vips.get(&address);
+    let of_l2 = handicaps
+        .of_firewall(closed, |peer| peer.can_answer(address))
+        .or_else(|| handicaps.of_l2(address, path, has_yielded));
     let better_served = inputs.better_served.get(&address).filter(|better| {
         better.is_routed(address, &inputs.members) || better.is_routed(address, &inputs.remote)
     });
     let of_route = better_served
         .map(|better| Reason::ServedElsewhere(better.why.clone()))
+        .or_else(|| handicaps.of_firewall(closed, |peer| peer.routes(address)))
         .or_else(|| handicaps.of_route(address));
     for (verdict, reason) in verdicts.iter_mut().zip([of_l2, of_route.clone(), of_route]) {
         if let (Some(Ok(())), Some(reason)) = (&verdict, reason) {

@@ -44,6 +44,7 @@ pub use bgp_speaker::BgpSpeaker;
 pub use client_link::ClientLink;
 pub use cluster_probe::{ClusterProbe, Ping};
 pub use fitness::{Fitness, StepDown, StepDownCause};
+pub use handicap::ClosedVips;
 pub use hooks::Hooks;
 pub use l2_announcer::{L2Announcer, VipQuery, obstacles};
 pub use member_servers::{OwnServer, ServerOffer};

@@ -159,6 +159,8 @@ pub(crate) enum Reason {
     RouterSilent(RouterPath),
     /// The peers keep losing packets to this member, and a stable one offers the VIP.
     Unstable,
+    /// The host's firewall refuses the clients, and a peer that admits them offers the VIP.
+    FirewallClosed,
     /// A peer that advertises the VIP serves it better, for this reason.
     ServedElsewhere(String),
     Awaits(MemberId),
@@ -222,6 +224,7 @@ impl fmt::Display for Reason {
                 write!(f, "router {router} does not answer on {interface}, but answers another member")
             }
             Self::Unstable => f.write_str("this member is unstable, and a stable one can advertise it"),
+            Self::FirewallClosed => f.write_str("the host's firewall admits no client of one of its services, but a peer's does"),
             Self::ServedElsewhere(why) => f.write_str(why),
             Self::Awaits(member) => write!(
                 f,

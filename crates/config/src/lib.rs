@@ -84,8 +84,8 @@ pub use model::service_spec::{
     AllDown, CheckTarget, DatabaseRole, HealthKind, OnFailure, OnRecovery, Previous, Protocol, method_name,
 };
 pub use model::settings::{
-    AdminConfig, AdminTls, BackupSite, CacheMode, ClusterConfig, ForwarderConfig, LogConfig, LogFormat,
-    MemberConfig, OwnerSite, PinDir, Profile, Replicate, ScoringKind, Seed,
+    AdminConfig, AdminTls, BackupSite, BypassFirewall, CacheMode, ClusterConfig, ForwarderConfig, LogConfig,
+    LogFormat, MemberConfig, OwnerSite, PinDir, Profile, Replicate, ScoringKind, Seed,
 };
 pub use model::settings_digest::{ClusterDigests, FieldDigest, backends_digest};
 pub use model::shared_hosts::SharedHosts;

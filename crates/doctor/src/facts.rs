@@ -42,6 +42,19 @@ pub struct Facts {
     pub owns_flows: bool,
     /// The member's own problems.
     pub problems: Vec<ClusterProblem>,
+    /// The services to which this host's firewall refuses a client that a peer admits.
+    pub firewall_disagreements: Vec<FirewallDisagreement>,
+}
+
+/// A client that this member's firewall refuses.
+#[derive(Debug)]
+pub struct FirewallDisagreement {
+    /// The service's name.
+    pub service: String,
+    /// A made-up client.
+    pub client: IpAddr,
+    /// A peer that admits it.
+    pub admitted_by: MemberId,
 }
 
 /// Another member, and the results of probing it on the daemon's own sockets.

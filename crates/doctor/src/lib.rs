@@ -20,7 +20,7 @@ use phalanx_config::ServiceSpec;
 use phalanx_forwarder::Forwarder;
 
 pub use checks::source_prefix::silent_prefixes;
-pub use facts::{Channels, Facts, HandOffPath, HostInfo, Peer, Quic};
+pub use facts::{Channels, Facts, FirewallDisagreement, HandOffPath, HostInfo, Peer, Quic};
 pub use findings::merge;
 pub use phalanx_host::path_mtu::black_holes::CLIENT_MTU;
 pub use witness::{ProbeKind, Watch, Witness};

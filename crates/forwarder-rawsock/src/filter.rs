@@ -11,11 +11,12 @@ mod shared_vips;
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
+use phalanx_forwarder::firewall::Marks;
 use phalanx_forwarder::{NextHops, Plan};
 use phalanx_netlink::BpfInstruction;
 use phalanx_netlink::classic_bpf::{
     JEQ, JGE, JGT, JSET, JUMP, LD_B_ABS, LD_B_IND, LD_H_ABS, LD_H_IND, LD_MEM, LD_W_ABS, LD_W_IND, LDX_IMM,
-    LDX_MSH, RET, ST_MEM,
+    LDX_MSH, MARK, RET, ST_MEM,
 };
 
 pub(crate) use nat_replies::NatReplies;
@@ -238,6 +239,11 @@ impl Selection {
         let mut program = vec![
             ins(LD_W_ABS, 0, 0, PACKET_TYPE),
             ins(JEQ, 1, 0, PACKET_HOST),
+            ins(RET, 0, 0, verdicts.miss),
+            // The daemon has sent these frames here, for the host's firewall.
+            ins(LD_W_ABS, 0, 0, MARK),
+            ins(JGE, 0, 2, *Marks::INJECTED.start()),
+            ins(JGT, 1, 0, *Marks::INJECTED.end()),
             ins(RET, 0, 0, verdicts.miss),
         ];
         // Besides hand-offs, the member's own address may receive NAT replies.

@@ -9,6 +9,7 @@
 
 mod error;
 mod filter;
+mod firewall;
 mod interfaces;
 mod offloads;
 mod packet_socket;
@@ -19,6 +20,7 @@ mod worker;
 use std::io;
 use std::net::{IpAddr, UdpSocket};
 use std::num::NonZeroUsize;
+use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::JoinHandle;
@@ -27,6 +29,7 @@ use std::time::Duration;
 use phalanx_flow::encap::BareSegment;
 use phalanx_flow::{BackendId, FlowKey, MemberSlot, Record};
 use phalanx_forwarder::engine::{Engine, TableLimits};
+use phalanx_forwarder::firewall::Answers;
 use phalanx_forwarder::{
     Counters, FlowTable, Forwarder, ForwarderKind, InstallError, InterfaceFault, NextHops, Plan, SendError,
     delegate_flow_table, delegate_forwarder, rewrite,
@@ -40,6 +43,7 @@ pub use filter::ingress::{
     STATIC_POD_HANDOFF_PORT, cancel_drop_after_leaving, detach, drop_after_leaving,
     drop_senders_after_leaving, remove_drop_filter,
 };
+use firewall::Asking;
 use interfaces::Interfaces;
 use worker::{Worker, WorkerState};
 
@@ -58,6 +62,8 @@ pub struct Config {
     /// The size of each socket's receive ring, rounded up to a power of two. It must absorb the traffic of a thread's
     /// longest pause. With 0, the sockets have only their queues, as after a ring has stalled.
     pub ring_bytes: usize,
+    /// The host has a firewall, so no first packet is forwarded without its answer, even before [`Forwarder::ask_firewall`].
+    pub asks_firewall: bool,
 }
 
 impl Config {
@@ -72,6 +78,7 @@ impl Config {
             limits: TableLimits::default(),
             data_address,
             ring_bytes: Self::DEFAULT_RING_BYTES,
+            asks_firewall: false,
         }
     }
 }
@@ -133,10 +140,14 @@ impl RawsockForwarder {
             .map_err(|error| StartError::system("open a packet socket for sending", error))?;
         let shared = Arc::new(WorkerState {
             engine: Arc::clone(&engine),
+            asking: Asking::default(),
             stop: AtomicBool::new(false),
             discards: AtomicU64::new(0),
             heartbeats: (0..config.threads.get()).map(|_| AtomicU64::new(engine.now_ms())).collect(),
         });
+        if config.asks_firewall {
+            shared.asking.start();
+        }
         let mut workers = Vec::new();
         for (index, (receivers, new_receivers)) in receivers.into_iter().zip(inboxes).enumerate() {
             let clients =
@@ -318,6 +329,19 @@ impl Forwarder for RawsockForwarder {
         }
     }
 
+    fn ask_firewall(&self) -> io::Result<Option<OwnedFd>> {
+        self.shared.asking.start();
+        Ok(None)
+    }
+
+    fn set_host_addresses(&self, addresses: &[IpAddr]) {
+        self.shared.asking.set_host_addresses(addresses);
+    }
+
+    fn firewall_answers(&self, service: phalanx_forwarder::ServiceKey) -> Answers {
+        self.shared.asking.answers(service)
+    }
+
     fn repair_ingress_filters(&self) -> Vec<String> {
         let Reception { ingress, selection, interfaces } = &mut *lock(&self.reception);
         interfaces.repair_drop_filters(ingress, selection)
@@ -362,7 +386,9 @@ impl Forwarder for RawsockForwarder {
     }
 
     fn counters(&self) -> Counters {
-        self.engine.read_counters()
+        let mut counters = self.engine.read_counters();
+        self.shared.asking.count_refusals(&mut counters);
+        counters
     }
 }
 

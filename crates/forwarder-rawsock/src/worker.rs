@@ -17,9 +17,10 @@ use phalanx_flow::packet::{FrameBuf, HEADROOM, Link};
 use phalanx_forwarder::engine::{Engine, Prefetcher};
 use phalanx_forwarder::rewrite::{self, Offload, Scratch, Sink};
 use phalanx_forwarder::{Drop as Reason, NextHop, STALE_AFTER};
-use phalanx_netlink::{RoutedLink, RoutedSender};
+use phalanx_netlink::{MarkedSender, RoutedLink, RoutedSender};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
+use crate::firewall::{Asking, Entrance, Next};
 use crate::interfaces::NewReceiver;
 use crate::offloads::big_tcp::BigTcp;
 use crate::receive::{BATCH, Batch, Buffers, Received, Receiver};
@@ -47,6 +48,7 @@ fn max_delay(lease: Duration) -> Duration {
 #[derive(Debug)]
 pub(crate) struct WorkerState {
     pub(crate) engine: Arc<Engine>,
+    pub(crate) asking: Asking,
     pub(crate) stop: AtomicBool,
     /// Counts calls of `discard_backlog`.
     pub(crate) discards: AtomicU64,
@@ -83,6 +85,7 @@ impl Worker {
         let engine = &*shared.engine;
         let mut transmit = Transmit::new(Arc::clone(&shared.engine));
         let mut scratch = Scratch::default();
+        let mut to_firewall = None;
         let mut buffers = Buffers::new();
         let mut datagram = vec![0; HEADROOM + usize::from(u16::MAX)];
         let mut discards = shared.discards.load(Ordering::Relaxed);
@@ -106,13 +109,14 @@ impl Worker {
                 self.discard(&mut buffers);
                 continue;
             }
-            let mut output = Output { transmit: &mut transmit, clients: &mut self.clients };
+            let mut output =
+                Output { transmit: &mut transmit, clients: &mut self.clients, to_firewall: &mut to_firewall };
             // Each socket gets one batch per turn, so that a busy interface does not starve the others.
             for &position in &readable {
                 if let Some(receiver) = self.receivers.get_mut(position) {
-                    let interface = receiver.interface;
+                    let entrance = Entrance { index: receiver.interface, position };
                     let frames = receiver.receive(&mut buffers, &engine.counters);
-                    process_frames(engine, frames, interface, &mut scratch, &mut output);
+                    process_frames(&shared, frames, entrance, &mut scratch, &mut output);
                 } else if let Some(socket) = &self.reassembled {
                     process_datagrams(engine, socket, &mut datagram, &mut scratch, &mut output);
                 }
@@ -154,9 +158,9 @@ impl Worker {
 
 /// Processes and sends a batch of frames, unless it is stale.
 fn process_frames(
-    engine: &Engine,
+    WorkerState { engine, asking, .. }: &WorkerState,
     mut frames: Batch<'_>,
-    interface: u32,
+    entrance: Entrance,
     scratch: &mut Scratch,
     output: &mut Output<'_>,
 ) {
@@ -171,6 +175,12 @@ fn process_frames(
             Ok(received) => received,
             Err(reason) => return engine.counters.count_drop(reason),
         };
+        if asking.is_on()
+            && asking.screen(&batch, output.to_firewall, entrance, &mut frame, offload) == Next::Firewall
+        {
+            return;
+        }
+        let interface = entrance.index;
         match BigTcp::of(&frame, offload) {
             None => rewrite::process(&batch, scratch, &mut frame, Link::Ethernet, interface, offload, output),
             Some(big) => big.split(&mut frame, |part, offload| {
@@ -205,6 +215,8 @@ fn process_datagrams(
 struct Output<'a> {
     transmit: &'a mut Transmit,
     clients: &'a mut RoutedSender,
+    /// Opened at its first use.
+    to_firewall: &'a mut Option<MarkedSender>,
 }
 
 impl Sink for Output<'_> {

@@ -7,6 +7,8 @@
 // The paths are explicit because the XDP program includes this file through `#[path]`.
 #[path = "abi/counters.rs"]
 mod counters;
+#[path = "abi/firewall.rs"]
+mod firewall;
 #[path = "abi/flows.rs"]
 mod flows;
 #[path = "abi/nat.rs"]
@@ -19,6 +21,7 @@ mod programs;
 mod punted_packets;
 
 pub use counters::*;
+pub use firewall::*;
 pub use flows::*;
 pub use nat::*;
 pub use prefixes::*;
@@ -311,7 +314,7 @@ pub struct ServiceValue {
     pub linger_ms: u32,
     /// The service's position in the forwarding plan. Under the key of a source address: the size of its pool.
     pub index: u32,
-    /// [`REPLICATES_SYN`], [`HAS_PICKS`] and [`HAS_SOURCE`].
+    /// [`REPLICATES_SYN`], [`HAS_PICKS`], [`HAS_SOURCE`] and [`ASKS_FIREWALL`].
     pub syn_flags: u8,
     /// An `Affinity` as a number.
     pub affinity: u8,
@@ -333,6 +336,8 @@ pub const REPLICATES_SYN: u8 = 1;
 pub const HAS_PICKS: u8 = 2;
 /// A bit of [`ServiceValue::syn_flags`]: the service has a pool in `SOURCE_POOLS`.
 pub const HAS_SOURCE: u8 = 4;
+/// A bit of [`ServiceValue::syn_flags`]: the host's firewall applies to the service. Under the key of a VIP: to one of its services.
+pub const ASKS_FIREWALL: u8 = 8;
 
 /// The capacity of [`Picks`].
 pub const PICKS_PER_LIST: usize = 256;

@@ -1,6 +1,7 @@
 //! The [`Forwarder`] implementation, which the rest of the daemon calls.
 
 use std::net::IpAddr;
+use std::os::fd::OwnedFd;
 use std::sync::atomic::Ordering;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
@@ -9,6 +10,7 @@ use phalanx_flow::encap::BareSegment;
 use phalanx_flow::syn_flood::SynMeter;
 use phalanx_flow::{BackendId, FlowEvent, FlowKey, MemberId, MemberSlot, Record, Requester};
 use phalanx_forwarder::engine::FlowSnapshot;
+use phalanx_forwarder::firewall::Answers;
 use phalanx_forwarder::{
     Bypass, Counters, Draft, Drop as Reason, Forwarder, ForwarderKind, InstallError, InterfaceFault,
     NextHops, Plan, SendError, SlowInterface, Totals, WakeOn, rewrite,
@@ -173,6 +175,23 @@ impl Forwarder for XdpForwarder {
         peer_macs.is_empty() || !lock(&self.egresses).has_xdp()
     }
 
+    fn ask_firewall(&self) -> std::io::Result<Option<OwnedFd>> {
+        self.firewall.require_answers(self.engine.plan().plan.handoff.port)?;
+        let mut attached = lock(&self.attached);
+        let attached = attached.as_mut().ok_or(std::io::ErrorKind::NotConnected)?;
+        attached.open_way_to_firewall().map(Some).map_err(|error| std::io::Error::other(error.to_string()))
+    }
+
+    fn set_host_addresses(&self, addresses: &[IpAddr]) {
+        if let Err(error) = self.firewall.set_host_addresses(addresses) {
+            tracing::debug!(%error, "cannot write this host's addresses");
+        }
+    }
+
+    fn firewall_answers(&self, service: phalanx_forwarder::ServiceKey) -> Answers {
+        self.firewall.answers(service)
+    }
+
     fn renew_lease(&self, term: Duration) {
         extend(&self.maps.lease, term);
     }
@@ -320,7 +339,9 @@ impl Forwarder for XdpForwarder {
 
     fn counters(&self) -> Counters {
         let mut counters = self.engine.read_counters();
-        for cpu in self.maps.counters.per_cpu(self.cpus).unwrap_or_default() {
+        let cpus = self.maps.counters.per_cpu(self.cpus).unwrap_or_default();
+        self.firewall.count_refusals(&cpus, &mut counters);
+        for cpu in cpus {
             for (sum, value) in counters.outcomes.iter_mut().zip(cpu.outcomes) {
                 *sum += value;
             }

@@ -29,6 +29,7 @@ mod event_ring;
 mod expiry_scan;
 mod failed_backends;
 mod fd_limit;
+mod firewall;
 mod flow_operations;
 mod flow_tables;
 mod forward;
@@ -94,6 +95,7 @@ use egresses::Egresses;
 pub use error::StartError;
 use event_ring::Events;
 use expiry_scan::Scan;
+use firewall::FirewallMaps;
 use flow_tables::AnyFlows;
 use interfaces::Interfaces;
 use maps::{Kind, Maps, now_ms};
@@ -144,6 +146,8 @@ pub struct Config {
     pub pins: Option<PathBuf>,
     /// An object file to load instead of the built-in one.
     pub object: Option<PathBuf>,
+    /// The host has a firewall, so the programs drop first packets until [`phalanx_forwarder::Forwarder::ask_firewall`].
+    pub asks_firewall: bool,
 }
 
 /// A running forwarder. Dropping it detaches the programs, unless [`Self::leave_attached`] was called.
@@ -160,6 +164,7 @@ pub struct XdpForwarder {
     bypass: Arc<Mutex<BypassWatch>>,
     hook: Hook,
     peer_macs: Mutex<PeerMacs>,
+    firewall: FirewallMaps,
     client_routes: Mutex<ClientRoutes>,
     interfaces: Vec<String>,
     frames: Arc<FrameSender>,
@@ -269,6 +274,10 @@ impl XdpForwarder {
         let seed = engine.plan().plan.seed;
         let maps = Maps::open(ebpf, seed).map_err(unopened)?;
         let peer_macs = PeerMacs::open(ebpf).map_err(unopened)?;
+        let firewall = FirewallMaps::open(ebpf).map_err(unopened)?;
+        if config.asks_firewall {
+            firewall.require_answers(engine.plan().plan.handoff.port).map_err(unopened)?;
+        }
         let mut client_routes = ClientRoutes::open(ebpf).map_err(unopened)?;
         client_routes
             .update(&engine.plan().plan, &config.interfaces)
@@ -392,6 +401,7 @@ impl XdpForwarder {
             was_attached,
             hook: config.hook,
             peer_macs: Mutex::new(peer_macs),
+            firewall,
             client_routes: Mutex::new(client_routes),
             interfaces: config.interfaces.clone(),
             frames,

@@ -14,9 +14,9 @@ use phalanx_flow::syn_flood::SynMeter;
 use phalanx_flow::{FlowEntry, FlowKey, Row};
 
 use crate::abi::{
-    Backend, BackendName, ClientRoute, CpuCounters, CpuSyns, FailedKey, FrontReply, FrontService, Header,
-    HeaderExtension, Hop, Key4, Member, MemberKey, NamedKey, Picks, Ports, Prefix, ReplySource, ServiceKey,
-    ServiceValue,
+    Backend, BackendName, ClientRoute, CpuCounters, CpuSyns, FailedKey, FirewallAnswers, FrontReply,
+    FrontService, Header, HeaderExtension, Hop, Key4, Member, MemberKey, NamedKey, Picks, Ports, Prefix,
+    ReplySource, ServiceKey, ServiceValue,
 };
 use crate::backend_stats::{BackendStats, Pair, RowStarts};
 
@@ -68,7 +68,7 @@ macro_rules! plain {
     };
 }
 plain!(FlowKey FlowEntry Row Backend BackendName NamedKey CpuCounters CpuSyns FailedKey FrontService Header Key4 Member MemberKey Ports ServiceKey ServiceValue RowStarts BackendStats Pair);
-plain!(ClientRoute FrontReply HeaderExtension Hop Picks Prefix ReplySource SourceKey SourcePool);
+plain!(ClientRoute FirewallAnswers FrontReply HeaderExtension Hop Picks Prefix ReplySource SourceKey SourcePool);
 
 #[repr(C)]
 #[derive(Default)]

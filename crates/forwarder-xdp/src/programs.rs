@@ -11,7 +11,7 @@ use aya::Ebpf;
 use aya::programs::Program;
 use phalanx_forwarder::ForwarderKind;
 
-use crate::abi::{APPLY, ENTRY, STAGES};
+use crate::abi::{ADMITTED, APPLY, ENTRY, PASS, STAGES};
 use crate::load_error::refused;
 use crate::map_syscalls::{Map, data, maps_of_program};
 use crate::{StartError, lock, slot_table};
@@ -44,6 +44,14 @@ impl Hook {
         match self {
             Self::Xdp => "STAGES",
             Self::Tc => "TC_STAGES",
+        }
+    }
+
+    /// The name of the tail call table that leads to the host's firewall.
+    const fn firewall_table(self) -> &'static str {
+        match self {
+            Self::Xdp => "TO_FIREWALL",
+            Self::Tc => "TC_TO_FIREWALL",
         }
     }
 
@@ -83,12 +91,7 @@ impl Stage {
     /// Puts the program into its tail call table.
     fn enter(self, ebpf: &mut Ebpf, path: &str) -> Result<(), StartError> {
         let program = self.load(ebpf, path)?;
-        let name = self.hook.table();
-        let table = ebpf.map(name).ok_or_else(|| lacks(path, &format!("tail call map {name}")))?;
-        data(table)
-            .and_then(Map::<u32, u32>::new)
-            .and_then(|table| table.put(&self.index, &program.as_raw_fd().cast_unsigned()))
-            .map_err(|error| StartError::system("fill the tail call table", error))
+        put_program(ebpf, path, self.hook.table(), self.index, &program)
     }
 }
 
@@ -136,6 +139,17 @@ impl Programs {
         self.slot_readers.extend(slot_readers);
         self.entries.push((hook, entry));
         self.entry(hook)
+    }
+
+    /// Lets the programs pass packets to the host's firewall, and returns the tc program that takes them back. That one
+    /// continues with the stages of tc, so it loads them for XDP too.
+    pub(crate) fn open_way_to_firewall(&mut self) -> Result<OwnedFd, StartError> {
+        self.entry(Hook::Tc)?;
+        for (hook, _) in &self.entries {
+            let program = load(&mut self.ebpf, &self.path, *hook, &hook.program(PASS))?;
+            put_program(&self.ebpf, &self.path, hook.firewall_table(), 0, &program)?;
+        }
+        load(&mut self.ebpf, &self.path, Hook::Tc, ADMITTED)
     }
 
     /// Replaces the stages that read the slot table by those of `ebpf`, which differs only in that table, and calls
@@ -196,6 +210,15 @@ fn load_all(ebpf: &mut Ebpf, path: &str, wanted: &[(Hook, String)]) -> Result<()
         work();
     });
     lock(&errors).pop_first().map_or(Ok(()), |(_, error)| Err(error))
+}
+
+/// Puts a program into the tail call table `name`.
+fn put_program(ebpf: &Ebpf, path: &str, name: &str, index: u32, program: &OwnedFd) -> Result<(), StartError> {
+    let table = ebpf.map(name).ok_or_else(|| lacks(path, &format!("tail call map {name}")))?;
+    data(table)
+        .and_then(Map::<u32, u32>::new)
+        .and_then(|table| table.put(&index, &program.as_raw_fd().cast_unsigned()))
+        .map_err(|error| StartError::system("fill the tail call table", error))
 }
 
 /// Loads a program unless it is loaded, and returns a new descriptor for it.

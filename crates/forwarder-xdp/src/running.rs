@@ -46,6 +46,11 @@ impl Attached {
         self.interfaces.stay_in_front(&mut self.programs, is_bypassed)
     }
 
+    /// See [`Programs::open_way_to_firewall`].
+    pub(crate) fn open_way_to_firewall(&mut self) -> Result<OwnedFd, StartError> {
+        self.programs.open_way_to_firewall()
+    }
+
     /// Returns the loader for [`Self::switch_slot_table`], and the stages that it must load.
     pub(crate) fn stage_loader(&self) -> io::Result<(Arc<StageLoader>, Vec<Stage>)> {
         let pins = self.pins.as_ref().ok_or_else(|| io::Error::other("the BPF maps are not pinned"))?;

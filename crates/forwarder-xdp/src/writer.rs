@@ -18,11 +18,11 @@ use phalanx_forwarder::engine::{CompiledPlan, wall_ms};
 use phalanx_forwarder::{InstallError, NextHop, NextHops, Plan, PlanService};
 
 use crate::abi::{
-    BY_DAEMON, Backend, BackendName, CACHE_FILL, CHECKS_REPLIES, CRC8_ROWS, FRONT, FailedKey, FrontService,
-    HAS_BLOCKS, HAS_NAT_REPLIES, HAS_PICKS, HAS_PORT_RANGES, HAS_SOURCE, HAS_SOURCE_POOLS, Header,
-    HeaderExtension, Hop, MAX_BACKENDS, MAX_MACS, MAX_MEMBERS, Member, MemberKey, NEW_SUSPECT, NO_BLOCK,
-    NamedKey, REMAPPED, REPLICATES_SYN, ROW_BLOCKS, ROWS, SETTLED, SITE_MASK_SHIFT, SITE_SHIFT, ServiceKey,
-    ServiceValue, backend_key, ecmp_key, front_index, picks_key,
+    ASKS_FIREWALL, BY_DAEMON, Backend, BackendName, CACHE_FILL, CHECKS_REPLIES, CRC8_ROWS, FRONT, FailedKey,
+    FrontService, HAS_BLOCKS, HAS_NAT_REPLIES, HAS_PICKS, HAS_PORT_RANGES, HAS_SOURCE, HAS_SOURCE_POOLS,
+    Header, HeaderExtension, Hop, MAX_BACKENDS, MAX_MACS, MAX_MEMBERS, Member, MemberKey, NEW_SUSPECT,
+    NO_BLOCK, NamedKey, REMAPPED, REPLICATES_SYN, ROW_BLOCKS, ROWS, SETTLED, SITE_MASK_SHIFT, SITE_SHIFT,
+    ServiceKey, ServiceValue, backend_key, ecmp_key, front_index, picks_key,
 };
 use crate::egresses::Egresses;
 use crate::failed_backends;
@@ -614,7 +614,8 @@ impl Writer {
                 index,
                 syn_flags: if replicates_every_syn(service) { REPLICATES_SYN } else { 0 }
                     | if service.has_picks { HAS_PICKS } else { 0 }
-                    | if service.source.is_some() { HAS_SOURCE } else { 0 },
+                    | if service.source.is_some() { HAS_SOURCE } else { 0 }
+                    | if service.asks_firewall { ASKS_FIREWALL } else { 0 },
                 affinity: service.slot_affinity().0,
                 filters_sources: source_filter::has_own_list(plan, service).into(),
                 // The program only punts the packet. The daemon's own plan decides whether the client is refused.
@@ -637,7 +638,11 @@ impl Writer {
                 ServiceKey { address: octets(address).0, port_be: [0; 2], protocol: 0, plan: next as u8 };
             (
                 key,
-                ServiceValue { index: compiled.pool_size(&key.address).into(), ..ServiceValue::ADDRESS_ONLY },
+                ServiceValue {
+                    index: compiled.pool_size(&key.address).into(),
+                    syn_flags: if compiled.asks_firewall_at(&key.address) { ASKS_FIREWALL } else { 0 },
+                    ..ServiceValue::ADDRESS_ONLY
+                },
             )
         }));
         let with_source = (0..).zip(&plan.services).filter(|(_, service)| service.source.is_some());

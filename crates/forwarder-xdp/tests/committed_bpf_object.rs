@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use phalanx_forwarder_xdp::Hook;
-use phalanx_forwarder_xdp::abi::{APPLY, ENTRY, STAGES};
+use phalanx_forwarder_xdp::abi::{ADMITTED, APPLY, ENTRY, PASS, STAGES};
 use phalanx_forwarder_xdp::object::{OBJECT, OBJECT_SOURCES, bench_source_digest, source_digest};
 
 /// The digest of the sources of the benchmark's reference programs.
@@ -83,9 +83,9 @@ fn digest_covers_program_sources_but_not_tests() {
 fn object_has_all_programs_and_maps() {
     let of_both = STAGES
         .into_iter()
-        .chain([ENTRY])
+        .chain([ENTRY, PASS])
         .flat_map(|name| [Hook::Xdp, Hook::Tc].map(|hook| hook.program(name)));
-    for program in of_both.chain([APPLY.to_owned()]) {
+    for program in of_both.chain([APPLY.to_owned(), ADMITTED.to_owned()]) {
         assert!(has_symbol(&program), "program {program}");
     }
     for map in [

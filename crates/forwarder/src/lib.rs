@@ -10,6 +10,7 @@
 mod backend_key;
 pub mod counters;
 pub mod engine;
+pub mod firewall;
 mod flow_class;
 mod flow_table_trait;
 mod forwarder_kind;
@@ -238,6 +239,21 @@ pub trait Forwarder: FlowTable {
     /// Returns false if the forwarder cannot distinguish such frames from a router's.
     fn set_peer_macs(&self, peer_macs: &[[u8; 6]], _remote_vips: &[IpAddr]) -> bool {
         peer_macs.is_empty()
+    }
+
+    /// From now on, passes the first packets of the services that [ask the host's firewall](ServiceSettings::asks_firewall)
+    /// to the kernel, and takes them back with their [mark](firewall::Marks::admitted). Returns the tc program for the egress
+    /// of `lo` that does so. Without one, they must be redirected to the ingress of their interface.
+    fn ask_firewall(&self) -> std::io::Result<Option<std::os::fd::OwnedFd>> {
+        Err(std::io::ErrorKind::Unsupported.into())
+    }
+
+    /// Sets the addresses of this host. The firewall is not asked about packets from them.
+    fn set_host_addresses(&self, _addresses: &[IpAddr]) {}
+
+    /// What the firewall has said about a service's clients.
+    fn firewall_answers(&self, _service: ServiceKey) -> firewall::Answers {
+        firewall::Answers::default()
     }
 
     /// Checks for other programs on the interfaces that could pass the forwarder's packets to the kernel as well, and

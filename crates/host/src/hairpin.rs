@@ -11,15 +11,15 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd as _, BorrowedFd};
 
 use phalanx_flow::encap::{GENEVE_LENGTH, HandOffHeader, hand_off_bytes};
-use phalanx_netlink::{Address, Lookup, Netlink, NextHop, Route, RouteKind, Tun};
+use phalanx_netlink::{Address, KERNEL, LOCAL_TABLE, Lookup, Netlink, NextHop, Route, RouteKind, Tun};
 
 use crate::PLACEHOLDER_ADDRESS;
+use crate::firewall::UNMARKED_TABLE;
 
 /// The device's name. The kernel fills in the first free number.
 const DEVICE: &str = "phx-vip%d";
-/// `RT_TABLE_LOCAL`. Unlike the main table, routing daemons do not import it, and unlike any other, it needs no rule,
-/// which would outlive the process.
-const LOCAL_TABLE: u32 = 255;
+/// The metric of the IPv4 routes in the local table. The hidden routes for the host's firewall must come first.
+const METRIC: u32 = 10;
 /// The largest jumbo frame. A routed packet has at most the 1,500 bytes of a new TUN device.
 const PACKET_BYTES: usize = 9216;
 /// The most packets relayed per call, so that ARP requests do not wait.
@@ -50,6 +50,9 @@ struct Device {
 
 impl Hairpin {
     /// Creates a hairpin for VIPs that are on a local subnet. This member receives hand-offs at `hand_off`.
+    ///
+    /// Its routes are in the local table. Unlike the main table, routing daemons do not import it, and unlike any other, it
+    /// needs no rule, which would outlive the process.
     pub const fn new(hand_off: SocketAddr) -> Self {
         Self::in_table(hand_off, LOCAL_TABLE)
     }
@@ -145,14 +148,20 @@ impl Hairpin {
     ) -> anyhow::Result<()> {
         let index = self.device_index(netlink)?;
         let table = self.table;
+        let may_be_hidden = |vip: IpAddr| table == LOCAL_TABLE && vip.is_ipv4();
         let route = |vip: IpAddr| Route {
             table,
+            metric: may_be_hidden(vip).then_some(METRIC),
             ..Route::new(vip, if vip.is_ipv4() { 32 } else { 128 }, vec![NextHop::direct(index)])
+        };
+        // No rule leads to this copy unless the member asks the host's firewall.
+        let copy = |vip: IpAddr| {
+            may_be_hidden(vip).then(|| Route { table: UNMARKED_TABLE, protocol: KERNEL, ..route(vip) })
         };
         let mut result = Ok(());
         self.routes.retain(|vip, source| {
-            wanted.get(vip) == Some(source)
-                || netlink.delete_route(&route(*vip)).is_err_and(|error| !error.is_not_found())
+            let mut stays = |route| netlink.delete_route(&route).is_err_and(|error| !error.is_not_found());
+            wanted.get(vip) == Some(source) || copy(*vip).is_some_and(&mut stays) || stays(route(*vip))
         });
         let mut has_new_ipv6_route = false;
         for (vip, source) in wanted {
@@ -166,6 +175,9 @@ impl Hairpin {
                     Ok(()) => {
                         self.routes.insert(*vip, *source);
                         has_new_ipv6_route |= vip.is_ipv6();
+                        if let Some(copy) = copy(*vip) {
+                            netlink.replace_route(&Route { source: Some(*source), ..copy })?;
+                        }
                     }
                     Err(error) => result = Err(error.into()),
                 }

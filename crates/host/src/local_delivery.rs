@@ -124,7 +124,7 @@ pub(crate) fn loosen_reverse_path(netlink: &mut Netlink, index: u32) -> phalanx_
 }
 
 /// Enables IPv6 on a device that has inherited `default.disable_ipv6`. Netlink cannot change that setting.
-fn enable_ipv6(name: &str) -> Result<(), String> {
+pub(crate) fn enable_ipv6(name: &str) -> Result<(), String> {
     let path = format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6");
     if read_sysctl(&path).is_none_or(|disabled| disabled == 0) {
         return Ok(());

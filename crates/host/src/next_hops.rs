@@ -35,6 +35,7 @@ pub use self::obstacle::{Obstacle, Role, Unreachable};
 pub use self::own_servers::OwnServers;
 pub use self::peer_bonds::PeerBonds;
 use self::resolver::Resolver;
+use crate::firewall::Firewall;
 use crate::path_mtu::cache::PathMtus;
 use crate::shared_vips::SharedVips;
 use phalanx_status::{Code, Impediment, Problems, Reporter, lock};
@@ -112,6 +113,7 @@ impl NextHopDriver {
         forwarder: Arc<dyn Forwarder>,
         config: &Config,
         path_mtus: Arc<PathMtus>,
+        firewall: &Firewall,
         problems: &Problems,
     ) -> anyhow::Result<Self> {
         let wanted = Arc::<Mutex<Destinations>>::default();
@@ -134,7 +136,8 @@ impl NextHopDriver {
             arp_limit: Arc::clone(&arp_limit),
             monitor,
             routers: routers.clone(),
-            local_backend: LocalBackend::start(config, waker.clone())?,
+            local_backend: LocalBackend::start(config, firewall.clone(), waker.clone())?,
+            firewall: firewall.clone(),
             interfaces: config.forwarder.interfaces.clone(),
             resolver: Resolver::new(open_netlink()?, Arc::clone(&path_mtus)).with_config(config),
             client_subnets: ClientSubnets::new(open_netlink()?),
@@ -261,6 +264,7 @@ struct Task {
     routers: Routers,
     resolver: Resolver,
     local_backend: LocalBackend,
+    firewall: Firewall,
     own_servers: OwnServers,
     peer_bonds: PeerBonds,
     /// `forwarder.interfaces`.
@@ -303,7 +307,9 @@ impl Task {
             let lost_now = lock(&self.lost_members).clone();
             is_new |= lost_now != lost_members;
             lost_members = lost_now;
-            let served_now = lock(&self.served_ports).clone();
+            let mut served_now = lock(&self.served_ports).clone();
+            // The guard would drop the packets that the forwarder asks about. Those that bypass it return in the same way.
+            served_now.retain(|ports| !self.firewall.is_asked_about(ports));
             is_new |= served_now != served_ports;
             served_ports = served_now;
             let bonds_now = self.peer_bonds.get();

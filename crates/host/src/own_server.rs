@@ -21,7 +21,8 @@ use ipnet::IpNet;
 use phalanx_config::Config;
 use phalanx_forwarder_rawsock::STATIC_POD_HANDOFF_PORT;
 use phalanx_netlink::{
-    Address, Exemption, Exemptions, Family, Link, Mac, NatExemptions, Netlink, Route, RouteKind,
+    Address, Exemption, Exemptions, Family, KERNEL, LOOPBACK, Link, Mac, NatExemptions, Netlink, Route,
+    RouteKind,
 };
 use phalanx_status::{Code, Problems, Reporter, Severity, condition, lock};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -44,12 +45,6 @@ const LIFETIME_AFTER_EXIT: Duration = Duration::from_secs(300);
 
 /// The longest that the thread waits before it notices a new hairpin device, or that it should end.
 const IDLE_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
-
-/// The index of `lo` in every network namespace.
-const LOOPBACK: u32 = 1;
-
-/// `RTPROT_KERNEL`: the protocol of the routes that the kernel adds with an address.
-const KERNEL_ROUTE: u8 = 2;
 
 /// The metric of the unreachable routes, which is above the hairpin's in both families.
 const UNREACHABLE_METRIC: u32 = 4096;
@@ -341,7 +336,7 @@ impl State {
                 // An IPv6 address on `lo` brings a route in the main table that rejects its packets.
                 let _ = self
                     .netlink
-                    .delete_route(&Route { protocol: KERNEL_ROUTE, ..Route::new(vip, 128, Vec::new()) });
+                    .delete_route(&Route { protocol: KERNEL, ..Route::new(vip, 128, Vec::new()) });
             }
             self.netlink.route_local_address(vip, &local_on)?;
             let bridges = bridges_among(&mut self.netlink, &local_on);

@@ -109,6 +109,15 @@ pub const CACHE: &str = "learned";
 /// The seed of the flow hash. It is fixed so that runs are comparable.
 pub const HASH_SEED: &str = "00112233445566778899aabbccddeeff";
 
+/// Returns false on a kernel on which a member starts only if it bypasses the firewall. The lab needs none.
+fn can_ask_firewall() -> bool {
+    static CAN_ASK: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
+        !phalanx_netlink::InputDetour::check_support("phalanx-test")
+            .is_err_and(|error| !error.is_permission())
+    });
+    *CAN_ASK
+}
+
 impl ClusterFile {
     /// Renders one member's configuration file.
     pub fn to_toml(&self, id: u32, address: IpAddr, weight: u32, key_file: &Path) -> String {
@@ -123,6 +132,7 @@ impl ClusterFile {
             .filter(|_| !self.forwarder_lines.contains("pin_dir"))
             .map(|directory| format!("pin_dir = \"{}\"\n", directory.display()))
             .unwrap_or_default();
+        let bypass = if can_ask_firewall() { "" } else { "bypass_firewall = true\n" };
         // A file that leaves the default out also tests that default.
         let cache = if self.cache == CACHE { String::new() } else { format!("cache = \"{}\"\n", self.cache) };
         let seeds: Vec<String> = self.seeds.iter().map(|seed| format!("\"{seed}\"")).collect();
@@ -138,7 +148,7 @@ impl ClusterFile {
             text,
             "[cluster]\nname = \"lab\"\nkey_file = \"{}\"\nhash_seed = \"{HASH_SEED}\"\nscoring = \"{}\"\n\
              profile = \"{}\"\nreplication = {}\n{}\n\n\
-             [forwarder]\nkind = \"{}\"\ninterfaces = {:?}\n{pin_dir}{}\n\n\
+             [forwarder]\nkind = \"{}\"\ninterfaces = {:?}\n{pin_dir}{bypass}{}\n\n\
              [admin]\nlisten = \"{ADMIN}\"\n\n[log]\nlevel = \"{}\"\n",
             key_file.display(),
             self.scoring,

@@ -39,6 +39,9 @@ pub const JSET: u16 = (BPF_JMP | BPF_JSET | BPF_K) as u16;
 /// Returns `k`.
 pub const RET: u16 = (BPF_RET | BPF_K) as u16;
 
+/// The offset at which [`LD_W_ABS`] loads the packet's mark (include/uapi/linux/filter.h).
+pub const MARK: u32 = (libc::SKF_AD_OFF + libc::SKF_AD_MARK).cast_unsigned();
+
 /// One instruction of classic BPF: `struct sock_filter`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct BpfInstruction {

@@ -70,6 +70,38 @@ impl FrameSender {
     }
 }
 
+/// Sends frames with a mark through `lo`, where a tc filter can redirect them by that mark.
+#[derive(Debug)]
+pub struct MarkedSender {
+    socket: OwnedFd,
+    mark: u32,
+    buffer: Vec<u8>,
+}
+
+impl MarkedSender {
+    /// Opens the socket in the calling thread's network namespace.
+    pub fn open() -> io::Result<Self> {
+        let socket = packet_socket(SocketType::RAW)?;
+        crate::set_option(&socket, libc::SOL_PACKET, libc::PACKET_VNET_HDR, &1_i32)?;
+        Ok(Self { socket, mark: 0, buffer: Vec::new() })
+    }
+
+    /// Sends a frame as it is, without blocking. `offloads` is its `struct virtio_net_hdr`, all zeros for a plain frame.
+    pub fn send(&mut self, mark: u32, offloads: [u8; 10], frame: &[u8]) -> io::Result<()> {
+        let Some(&[.., high, low]) = frame.first_chunk::<HEADER>() else {
+            return Err(io::ErrorKind::InvalidInput.into());
+        };
+        if mark != self.mark {
+            crate::set_option(&self.socket, libc::SOL_SOCKET, libc::SO_MARK, &mark)?;
+            self.mark = mark;
+        }
+        self.buffer.clear();
+        self.buffer.extend_from_slice(&offloads);
+        self.buffer.extend_from_slice(frame);
+        send_to(&self.socket, crate::LOOPBACK, Mac::default(), u16::from_be_bytes([high, low]), &self.buffer)
+    }
+}
+
 fn packet_socket(kind: SocketType) -> io::Result<OwnedFd> {
     Ok(socket_with(AddressFamily::PACKET, kind, SocketFlags::CLOEXEC, None)?)
 }

@@ -18,6 +18,9 @@ const XDP_DRIVER_MODE: u32 = 4;
 /// `GRO_LEGACY_MAX_SIZE` and `GSO_LEGACY_MAX_SIZE`, the defaults.
 const MAX_MERGED: u32 = 1 << 16;
 
+/// The index of `lo` in every network namespace.
+pub const LOOPBACK: u32 = 1;
+
 /// A MAC address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Mac(pub [u8; 6]);
@@ -236,6 +239,11 @@ impl Netlink {
         let state = if flags.contains(LinkFlags::Up) { "up" } else { "down" };
         self.request(&|| format!("set link {index} {state}"), RouteNetlinkMessage::SetLink(message), 0)
             .map(drop)
+    }
+
+    /// Puts a link into a group, which routing rules can name.
+    pub fn set_group(&mut self, index: u32, group: u32) -> Result<()> {
+        self.set_attribute(index, LinkAttribute::Group(group), &|| format!("set the group of link {index}"))
     }
 
     /// Sets the MTU, in bytes.

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::nftables::{
-    Chain, DESTINATION_MAC, Expression, OwnedTable, arrives_on, compare, compare_mac, has_destination,
-    has_nat_chain, meta, translate_to,
+    Chain, DESTINATION_MAC, Expression, OwnedTable, arrives_on, compare, compare_mac, has_destination, meta,
+    translate_to,
 };
-use crate::{Mac, Result};
+use crate::{Mac, Result, has_nat};
 
 /// The exempt addresses.
 pub type Exemptions = BTreeMap<IpAddr, Exemption>;
@@ -44,7 +44,6 @@ impl NatExemptions {
     /// Replaces the exemptions. On a host without NAT it does nothing, because the table would turn connection tracking
     /// on.
     pub fn set(&mut self, wanted: &Exemptions) -> Result<()> {
-        let has_nat = || has_iptables_nat() || has_nat_chain().unwrap_or(false);
         if self.installed == *wanted || self.installed.is_empty() && !has_nat() {
             return Ok(());
         }
@@ -53,13 +52,6 @@ impl NatExemptions {
         self.installed.clone_from(wanted);
         Ok(())
     }
-}
-
-fn has_iptables_nat() -> bool {
-    ["ip", "ip6"].iter().any(|family| {
-        std::fs::read_to_string(format!("/proc/thread-self/net/{family}_tables_names"))
-            .is_ok_and(|names| names.lines().any(|name| name == "nat"))
-    })
 }
 
 fn chains(exemptions: &Exemptions) -> Vec<Chain> {
@@ -74,7 +66,7 @@ fn chains(exemptions: &Exemptions) -> Vec<Chain> {
             .extend(exemption.bridges.iter().map(|(index, macs)| crossing_rule(*address, *index, macs)));
         output.push(rule(*address, std::iter::empty()));
     }
-    let chain = |name, hook, rules| Chain { name, kind: "nat", hook, priority: PRIORITY, rules };
+    let chain = |name, hook, rules| Chain::nat(name, hook, PRIORITY, rules);
     vec![
         chain("prerouting", libc::NF_INET_PRE_ROUTING, prerouting),
         chain("output", libc::NF_INET_LOCAL_OUT, output),

@@ -11,10 +11,8 @@ use netlink_packet_route::route::RouteProtocol;
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
 use netlink_packet_route::{IpProtocol, RouteNetlinkMessage};
 
-use crate::{Family, MAIN_TABLE, Netlink, Result};
-
-/// `RT_TABLE_LOCAL`.
-const LOCAL_TABLE: u32 = 255;
+use crate::local_rule::{is_local_rule, lock_local_rule, priority_of};
+use crate::{Family, LOCAL_TABLE, MAIN_TABLE, Netlink, Result};
 
 /// The protocol number that marks the rules of [`Netlink::route_local_address`]: "P" in ASCII.
 const ROUTED: RuleAttribute = RuleAttribute::Protocol(RouteProtocol::Other(0x50));
@@ -88,17 +86,13 @@ impl Netlink {
 
     /// Moves the kernel's rule for the local table behind all rules with this attribute.
     fn move_local_table_behind(&mut self, family: Family, own: &RuleAttribute) -> Result<()> {
-        let operation = || "move the routing rule for the local table".to_owned();
+        let _turn = lock_local_rule();
         let rules = self.first_rules(family)?;
-        // systemd-networkd removes the rules of other programs, but not those that look like the kernel's.
-        let local = rule(family, LOCAL_TABLE, [RuleAttribute::Protocol(RouteProtocol::Kernel)]);
         let last_own = rules.iter().rposition(|listed| listed.attributes.contains(own));
-        if rules.iter().take(last_own.unwrap_or(0)).any(|listed| has_attributes_of(listed, &local)) {
-            self.request(&operation, RouteNetlinkMessage::NewRule(local.clone()), NLM_F_CREATE)?;
-            // The kernel deletes the first rule that matches.
-            self.request(&operation, RouteNetlinkMessage::DelRule(local), 0)?;
+        match rules.iter().take(last_own.unwrap_or(0)).find(|listed| is_local_rule(listed)) {
+            Some(local) => self.move_rule_to_end(local),
+            None => Ok(()),
         }
-        Ok(())
     }
 
     /// Deletes the rules for `table`. Returns true if there were any.
@@ -110,16 +104,9 @@ impl Netlink {
 
     /// The rules of priority 0, in their order.
     fn first_rules(&mut self, family: Family) -> Result<Vec<RuleMessage>> {
-        let mut request = RuleMessage::default();
-        request.header.family = family.to_kernel();
-        let replies =
-            self.dump(&|| "list the routing rules".to_owned(), RouteNetlinkMessage::GetRule(request))?;
-        let is_later = |attribute: &RuleAttribute| matches!(attribute, RuleAttribute::Priority(1..));
-        let first = replies.into_iter().filter_map(|reply| match reply {
-            RouteNetlinkMessage::NewRule(rule) if !rule.attributes.iter().any(is_later) => Some(rule),
-            _ => None,
-        });
-        Ok(first.collect())
+        let mut rules = self.rule_messages(family)?;
+        rules.retain(|rule| priority_of(rule) == 0);
+        Ok(rules)
     }
 }
 
@@ -127,7 +114,11 @@ fn output_rule(family: Family, table: u32, protocol: IpProtocol) -> RuleMessage 
     rule(family, table, [RuleAttribute::Iifname("lo".to_owned()), RuleAttribute::IpProtocol(protocol)])
 }
 
-fn rule(family: Family, table: u32, attributes: impl IntoIterator<Item = RuleAttribute>) -> RuleMessage {
+pub(crate) fn rule(
+    family: Family,
+    table: u32,
+    attributes: impl IntoIterator<Item = RuleAttribute>,
+) -> RuleMessage {
     let mut message = RuleMessage::default();
     message.header.family = family.to_kernel();
     message.header.action = RuleAction::ToTable;
@@ -137,6 +128,6 @@ fn rule(family: Family, table: u32, attributes: impl IntoIterator<Item = RuleAtt
 }
 
 /// The kernel does not list a priority of 0.
-fn has_attributes_of(listed: &RuleMessage, rule: &RuleMessage) -> bool {
+pub(crate) fn has_attributes_of(listed: &RuleMessage, rule: &RuleMessage) -> bool {
     rule.attributes.iter().all(|one| *one == RuleAttribute::Priority(0) || listed.attributes.contains(one))
 }

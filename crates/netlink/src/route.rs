@@ -13,6 +13,10 @@ use crate::{Error, Netlink, Result};
 
 /// The default routing table (`RT_TABLE_MAIN`).
 pub const MAIN_TABLE: u32 = 254;
+/// The table of the host's own addresses (`RT_TABLE_LOCAL`).
+pub const LOCAL_TABLE: u32 = 255;
+/// The protocol of the routes that the kernel adds with an address (`RTPROT_KERNEL`).
+pub const KERNEL: u8 = 2;
 /// The default protocol of a route (`RTPROT_STATIC`).
 pub const STATIC: u8 = 4;
 /// The metric of an IPv6 route that was given none (`IP6_RT_PRIO_USER`). That of an IPv4 route is 0.

@@ -60,7 +60,7 @@ impl SenderFilter {
 }
 
 fn chains(wanted: &SenderRules) -> Vec<Chain> {
-    let chain = |name, hook, rules| Chain { name, kind: "filter", hook, priority: PRIORITY, rules };
+    let chain = |name, hook, rules| Chain::filter(name, hook, PRIORITY, rules);
     // With `br_netfilter`, `prerouting` runs before a bridge's tc hook and packet sockets. A drop there would take their
     // packets too, and destination NAT there would lead the packets past them to a container.
     let dropping = rules(wanted, &wanted.interfaces, &verdict(libc::NF_DROP));

@@ -18,6 +18,7 @@ use rustix::net::{AddressFamily, SocketType, socket};
 use crate::output::{print, print_error, report_invalid_file};
 
 pub(crate) mod dry_start;
+mod firewall;
 mod services;
 
 /// The MTU between members, in bytes, that fits a client's 1,500-byte packet plus the hand-off headers.
@@ -93,6 +94,7 @@ pub fn check(file: &Path, expected: Expected, show: Show) -> ExitCode {
     }
     output_lines.extend(capacities(&shown, &config.services));
     output_lines.extend(stateless_note(&shown, &config.services));
+    output_lines.extend(firewall::notes(&config).into_iter().map(|note| format!("{shown}: note: {note}.")));
     if config.member.answer_arp {
         output_lines.extend(arp_note(&shown, config.member.arp_rate_limit, &config.services));
     }
@@ -259,6 +261,9 @@ fn host_warnings(config: &Config) -> Vec<String> {
     }
     out.extend(
         dry_start::refusal(config).map(|refusal| format!("a member would refuse this file: {refusal}")),
+    );
+    out.extend(
+        firewall::refusal(config).map(|refusal| format!("a member would refuse this file: {refusal}")),
     );
     if let Some(refusal) = phalanx_commands::refusal_for_old_members(config) {
         out.push(format!("the running member would refuse this file: {refusal}"));

@@ -104,6 +104,9 @@ fn detach_all(config: &Config) -> Result<Vec<String>, DetachError> {
     if phalanx_host::own_server::remove(config) {
         removed.push("removed the VIPs and routing rules of this member's own server".to_owned());
     }
+    if phalanx_host::firewall::remove(config) {
+        removed.push("removed the routing rules and filters for the host's firewall".to_owned());
+    }
     if config.kubernetes.is_some() && phalanx_host::pool_blackhole::remove() {
         removed.push("removed the blackhole rules of the address pools".to_owned());
     }

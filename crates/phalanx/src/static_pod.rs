@@ -148,6 +148,7 @@ handoff_port = {STATIC_POD_HANDOFF_PORT}
 [forwarder]
 kind = "{forwarder}"
 max_flows = 200000
+bypass_firewall = true
 {interfaces}{pin_dir}
 [admin]
 listen = "127.0.0.1:{ADMIN_PORT}"

@@ -2,6 +2,7 @@
 
 pub mod actions;
 pub mod backends;
+pub mod firewall;
 pub mod members;
 pub mod sites;
 pub mod status_problems;

@@ -68,8 +68,8 @@ pub trait Daemon: Send + Sync + 'static {
     fn configured(&self) -> Arc<Configured>;
     /// The overrides that are in force.
     fn overrides(&self) -> Arc<phalanx_control::overrides::Overrides>;
-    /// Whether this host's firewall is known to drop some of its input. Blocks.
-    fn filters_input(&self) -> bool;
+    /// Returns a warning for each of these new services to which a member's firewall would admit nobody.
+    fn closed_port_warnings(&self, services: Vec<ServiceSpec>) -> impl Future<Output = Vec<String>> + Send;
     /// The configuration file, as far as reloads have put it in force.
     fn file(&self) -> Arc<Config>;
     /// Finds out whether other hosts use those addresses of `services` that no member has in force.

@@ -12,8 +12,6 @@ use crate::applied::describe;
 pub(crate) struct Surroundings<'a> {
     pub(crate) now: Instant,
     pub(crate) overrides: &'a Overrides,
-    /// This host's firewall drops some of its input.
-    pub(crate) filters_input: bool,
 }
 
 /// Each entry is a sentence without a full stop.
@@ -41,11 +39,6 @@ impl Surroundings<'_> {
             found
                 .warnings
                 .extend(new.backends.iter().filter_map(|backend| self.lost_override(old?, backend)));
-            if self.filters_input && new.is_open_to_all() && !old.is_some_and(ServiceSpec::is_open_to_all) {
-                found.warnings.push(format!(
-                    "this host's firewall does not apply to service {}, so any client can connect: set allowed_sources, \
-                     unless the service is public", new.name));
-            }
             if self.is_drained_by_overrides(new) && !old.is_some_and(|old| self.is_drained_by_overrides(old))
             {
                 found.risks.push(format!("service {} would have only drained backends: run `phalanx undrain` for one of them first", new.name));
@@ -132,16 +125,13 @@ mod tests {
 
     use super::*;
 
-    /// Parses a service's name and the last bytes of its backends. A service named `private` has allowed sources.
+    /// Parses a service's name and the last bytes of its backends.
     fn services(text: &str) -> Vec<ServiceSpec> {
         let Some((name, backends)) = text.split_once(' ') else { return Vec::new() };
         let backends: Vec<String> =
             backends.split(' ').map(|last| format!("{{ address = '10.0.2.{last}' }}")).collect();
-        let sources = if name == "private" { "allowed_sources = ['10.0.0.0/8']" } else { "" };
-        let text = format!(
-            "address = '192.0.2.1'\nport = 80\nmethod = 'l2'\n{sources}\nbackend = [{}]",
-            backends.join(",")
-        );
+        let text =
+            format!("address = '192.0.2.1'\nport = 80\nmethod = 'l2'\nbackend = [{}]", backends.join(","));
         vec![Validator::default().service(name, &text, DocumentFormat::Toml).unwrap().value]
     }
 
@@ -163,23 +153,19 @@ mod tests {
             named[0].backends[0].name = "web2".to_owned();
             named
         });
-        let found = Surroundings { now, overrides: &overrides, filters_input: false }.surprises(&old, &moved);
+        let found = Surroundings { now, overrides: &overrides }.surprises(&old, &moved);
         assert!(found.warnings.concat().contains("stays with 10.0.2.9"), "{found:?}");
-        for (before, after, filters_input, warning, needs_force) in [
-            ("web 1", "shop 2", false, Some("shop replaces service web"), false),
-            ("web 1", "shop 1 2", false, None, false),
-            ("web 1", "web 2", false, None, false),
-            ("web 1", "web 1 9", false, Some("(drain, set by alice)"), false),
-            ("web 1 9", "web 9", false, None, true),
-            ("", "web 9", false, Some("undrain web 10.0.2.9"), true),
-            ("web 9", "shop 9", false, None, false),
-            ("", "web 1", true, Some("allowed_sources"), false),
-            ("private 1", "web 1", true, Some("allowed_sources"), false),
-            ("", "private 1", true, None, false),
-            ("web 1", "web 1 2", true, None, false),
+        for (before, after, warning, needs_force) in [
+            ("web 1", "shop 2", Some("shop replaces service web"), false),
+            ("web 1", "shop 1 2", None, false),
+            ("web 1", "web 2", None, false),
+            ("web 1", "web 1 9", Some("(drain, set by alice)"), false),
+            ("web 1 9", "web 9", None, true),
+            ("", "web 9", Some("undrain web 10.0.2.9"), true),
+            ("web 9", "shop 9", None, false),
         ] {
-            let found = Surroundings { now, overrides: &overrides, filters_input }
-                .surprises(&services(before), &services(after));
+            let found =
+                Surroundings { now, overrides: &overrides }.surprises(&services(before), &services(after));
             assert_eq!(
                 found.warnings.len(),
                 usize::from(warning.is_some()),

@@ -123,33 +123,6 @@ fn commands_resolve_a_backends_host_name() {
 }
 
 #[test]
-fn apply_and_doctor_point_to_allowed_sources_behind_a_firewall() {
-    let site = start();
-    let file = write(&site, "web.toml", &site.web());
-    for (hook, rules, is_filter) in [
-        ("input", "counter accept", false),
-        ("forward", "policy drop", false),
-        ("input", "policy drop; iif lo accept", true),
-        ("input", "tcp dport 80 reject", true),
-        ("input", "jump inner", true),
-    ] {
-        let base = format!("chain base {{ type filter hook {hook} priority 0; {rules}; }}");
-        nft(
-            &site.host(1).netns,
-            &format!("flush ruleset\ntable inet own {{\nchain inner {{ tcp dport 80 drop; }}\n{base}\n}}\n"),
-        );
-        let warnings = text(&site.phalanx(1, &["apply", &file, "--dry-run"]).stderr);
-        assert_eq!(warnings.contains("allowed_sources"), is_filter, "{hook}: {rules}");
-    }
-    for (lines, is_open) in [("", true), ("allowed_sources = [\"10.0.0.0/8\"]", false)] {
-        apply(&site, &site.service("web", 80, lines));
-        until("the doctor follows the service", || {
-            text(&site.phalanx(1, &["doctor"]).stdout).contains("set allowed_sources") == is_open
-        });
-    }
-}
-
-#[test]
 fn probes_of_vanished_servers_stay_within_the_arp_limit() {
     const SECONDS: u64 = 6;
     let site = start();

@@ -18,6 +18,7 @@ mod each_change;
 mod environment;
 mod failover_report;
 mod fault_table;
+mod firewall;
 mod floating_ip;
 mod forwarder;
 mod handshakes;

@@ -121,6 +121,7 @@ impl Xdp {
             data_address: world::OUR_ADDRESS.parse().expect("an address"),
             pins: None,
             object: None,
+            asks_firewall: false,
         };
         let forwarder = XdpForwarder::start(&config, plan).unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(forwarder.hooks()[0].1.as_str(), if hook == Hook::Tc { "tc" } else { "xdp" });

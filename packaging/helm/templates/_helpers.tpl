@@ -10,6 +10,7 @@ app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 {{- define "phalanx.sections" -}}
 {{- $own := dict "member" (dict "state_dir" "/var/lib/phalanx") }}
 {{- $_ := set $own "cluster" (dict "key_file" "/etc/phalanx-secret/cluster.key" "hash_seed_file" "/etc/phalanx-secret/hash-seed") }}
+{{- $_ := set $own "forwarder" (dict "bypass_firewall" true) }}
 {{- if .Values.podMonitor.enabled }}
 {{- $_ := set $own "admin" (dict "health_listen" "0.0.0.0:7981") }}
 {{- end }}

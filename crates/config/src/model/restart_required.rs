@@ -8,7 +8,7 @@ use crate::{Config, KubernetesConfig, OwnerSite};
 type CopySetting = fn(&mut Config, &Config);
 
 /// The settings outside the services that a reload applies.
-const RELOADABLE: [(&str, CopySetting); 12] = [
+const RELOADABLE: [(&str, CopySetting); 13] = [
     ("member.name", |to, from| to.member.name.clone_from(&from.member.name)),
     ("member.weight", |to, from| to.member.weight = from.member.weight),
     ("member.seeds", |to, from| to.member.seeds.clone_from(&from.member.seeds)),
@@ -21,6 +21,9 @@ const RELOADABLE: [(&str, CopySetting); 12] = [
         to.cluster.keys.clone_from(&from.cluster.keys);
     }),
     ("forwarder.syn_flood_rate", |to, from| to.forwarder.syn_flood_rate = from.forwarder.syn_flood_rate),
+    ("forwarder.bypass_firewall", |to, from| {
+        to.forwarder.bypass_firewall.clone_from(&from.forwarder.bypass_firewall)
+    }),
     ("bgp", |to, from| {
         // All members on nodes reload at once, and would lose their sessions together.
         let resets = to

@@ -290,10 +290,14 @@ impl ServiceSpec {
         phalanx_forwarder::source_addresses(self.source)
     }
 
-    /// Whether neither the service nor a member's firewall restricts its clients. Only packets for the members' own servers pass that
-    /// firewall.
-    pub fn is_open_to_all(&self) -> bool {
-        self.allowed_sources.is_empty() && self.on_members.is_none()
+    /// Names what a firewall must open for the service, such as `TCP port 80`.
+    pub fn firewall_port(&self) -> String {
+        let protocol = self.protocol.as_str().to_uppercase();
+        match (self.port, self.last_port) {
+            (0, u16::MAX) => format!("all {protocol} ports"),
+            (first, last) if first == last => format!("{protocol} port {first}"),
+            (first, last) => format!("{protocol} ports {first}-{last}"),
+        }
     }
 
     /// The default of [`Self::retries`]. With affinity, another backend lacks the client's state.

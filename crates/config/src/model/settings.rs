@@ -380,6 +380,11 @@ pub struct ForwarderConfig {
     ///
     /// Default: `250000`.
     pub syn_flood_rate: u32,
+    /// The services that this host's [firewall](../set-up/firewall.md) does not apply to. Any client that their
+    /// `allowed_sources` cover can connect, and a SYN flood costs less. A kernel before Linux 5.12 needs `true`.
+    ///
+    /// Value: `true` for all services, or a list of service names. Default: `false`.
+    pub bypass_firewall: BypassFirewall,
     /// tc and XDP only: where programs and tables are pinned, so that they outlive the process. Each member has its own
     /// directory, which is created if it is missing. For the default, the member mounts the file system if necessary;
     /// if that fails, it warns and pins nothing.
@@ -399,6 +404,40 @@ impl ForwarderConfig {
     /// The value of `forwarder.kind` as it is written.
     pub const fn kind_name(&self) -> &'static str {
         if self.is_auto { "auto" } else { self.kind.as_str() }
+    }
+}
+
+/// The values of `forwarder.bypass_firewall`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BypassFirewall {
+    /// Written as `true`.
+    All,
+    /// The names of services. An empty list is written as `false`.
+    Services(Vec<String>),
+}
+
+impl BypassFirewall {
+    /// Returns true if the member asks its host's firewall about the clients of a service that is not from Kubernetes.
+    /// With `backends = "members"`, the firewall of the server's host sees every packet anyway.
+    pub fn asks_about(&self, service: &crate::ServiceSpec) -> bool {
+        service.on_members.is_none() && !self.covers(&service.name)
+    }
+
+    /// Returns true if the service of this name bypasses the firewall.
+    pub fn covers(&self, service: &str) -> bool {
+        match self {
+            Self::All => true,
+            Self::Services(names) => names.iter().any(|name| name == service),
+        }
+    }
+}
+
+impl Serialize for BypassFirewall {
+    fn serialize<S: serde::Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Services(names) if !names.is_empty() => names.serialize(out),
+            all_or_none => out.serialize_bool(*all_or_none == Self::All),
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use toml::de::DeTable;
+use toml::de::{DeTable, DeValue};
 
 use crate::error::{ConfigError, ConfigErrorKind as Kind};
 use crate::host::checks::HostChecks;
@@ -24,10 +24,10 @@ use crate::syntax::format::{DocumentFormat, TopLevel};
 use crate::syntax::suggestions::Schema;
 use crate::syntax::toml_reader::{At, Findings, Section, Source};
 use crate::syntax::values;
-use crate::syntax::values::{MINUTE, MS, SECOND};
+use crate::syntax::values::{MINUTE, MS, Read, SECOND};
 use crate::{
-    ClusterConfig, Config, ForwarderConfig, ForwarderKind, GOSSIP_PORT, HANDOFF_PORT, KubernetesConfig,
-    LogConfig, Network, OwnerSite, PinDir, ScoringKind, TRANSFER_PORT,
+    BypassFirewall, ClusterConfig, Config, ForwarderConfig, ForwarderKind, GOSSIP_PORT, HANDOFF_PORT,
+    KubernetesConfig, LogConfig, Network, OwnerSite, PinDir, ScoringKind, TRANSFER_PORT,
 };
 
 /// All valid fields and sections, as `section.field`. They are collected by reading a document that has every section.
@@ -391,12 +391,29 @@ fn forwarder(
         max_flows: section.integer("max_flows", 1024..=67_108_864, 1_000_000),
         max_half_open: section.integer("max_half_open", 1024..=16_777_216, 65_536),
         syn_flood_rate: section.integer("syn_flood_rate", 0..=100_000_000, 250_000),
+        bypass_firewall: section
+            .take("bypass_firewall", bypass_firewall)
+            .map_or(BypassFirewall::Services(Vec::new()), |at| at.value),
         pin_dir: match path(section, "pin_dir") {
             None => PinDir::Usual,
             Some(text) if text.as_os_str().is_empty() => PinDir::Off,
             Some(directory) => PinDir::At(directory),
         },
         bpf_object: path(section, "bpf_object"),
+    }
+}
+
+/// A name need not be that of a service in the file, because it may be an applied one.
+fn bypass_firewall(value: &DeValue<'_>) -> Read<BypassFirewall> {
+    match value {
+        DeValue::Boolean(true) => Ok(BypassFirewall::All),
+        DeValue::Boolean(false) => Ok(BypassFirewall::Services(Vec::new())),
+        DeValue::Array(items) => items
+            .iter()
+            .map(|item| values::name(item.get_ref()))
+            .collect::<Read<_>>()
+            .map(BypassFirewall::Services),
+        _ => Err(values::wrong("true, false or a list of service names".to_owned(), value)),
     }
 }
 

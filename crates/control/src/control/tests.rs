@@ -86,6 +86,7 @@ fn service() -> Service {
             half_open: Duration::from_secs(10),
             fragment: false,
             is_stateless: false,
+            asks_firewall: false,
             has_picks: false,
             source: None,
             replicate_syn: false,

@@ -371,6 +371,7 @@ pub(super) fn service(backends: &[u8]) -> Service {
             half_open: Duration::from_secs(10),
             fragment: false,
             is_stateless: false,
+            asks_firewall: false,
             has_picks: false,
             source: None,
             replicate_syn: false,

@@ -1,6 +1,7 @@
-//! Finds out whether this host's firewall is why gossip or QUIC fails. That test reads no rules, so any kind of firewall is covered.
+//! Finds out whether this host's firewall is why gossip or QUIC fails, and whether it treats the clients as its peers' do.
+//! No test reads rules, so any kind of firewall is covered.
 //!
-//! Inbound, it compares what arrives on the interfaces with what reaches local sockets. Outbound, the kernel reports a drop
+//! For inbound gossip and QUIC, it compares what arrives on the interfaces with what reaches local sockets. Outbound, the kernel reports a drop
 //! as `EPERM`.
 
 mod bridge;
@@ -10,14 +11,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use phalanx_admin::Subject;
+use phalanx_admin::{Code, Subject};
 use phalanx_membership::GossipPath;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::channels::NOT_JOINED;
 use crate::findings::Findings;
 use crate::tap::{Selector, Tap};
-use crate::{Facts, Quic};
+use crate::{Facts, FirewallDisagreement, Quic};
 
 /// The longest wait for a peer's datagram. A member that cannot connect sends one at least this often.
 const WATCH_TIME: Duration = Duration::from_millis(4500);
@@ -36,7 +37,7 @@ struct Channel {
 }
 
 pub(crate) fn check(facts: &Facts, findings: &mut Findings) -> anyhow::Result<()> {
-    note_open_services(facts, findings);
+    check_services(facts, findings);
     let (local, channels) = (facts.config.member.address, channels(facts));
     let mut taps = Vec::new();
     for channel in &channels {
@@ -104,18 +105,18 @@ pub(crate) fn check(facts: &Facts, findings: &mut Findings) -> anyhow::Result<()
     Ok(())
 }
 
-/// Names the services that an operator may believe this host's firewall to protect.
-fn note_open_services(facts: &Facts, findings: &mut Findings) {
-    let services = facts.config.services.iter();
-    let open = services
-        .filter(|service| service.is_open_to_all() && !facts.kubernetes_vips.contains(&service.address));
-    let names: Vec<String> = phalanx_config::first(open.map(|service| service.name.clone()));
-    if !names.is_empty() && phalanx_netlink::filters_input().unwrap_or(false) {
+/// Fails for the services whose clients a failover to this member would shut out.
+fn check_services(facts: &Facts, findings: &mut Findings) {
+    for problem in facts.problems(&[Code::FirewallClosed, Code::FirewallRefusesClients]) {
+        findings.fail_by(problem);
+    }
+    for FirewallDisagreement { service, client, admitted_by } in &facts.firewall_disagreements {
         let detail = format!(
-            "this host's firewall does not apply to VIPs, so any client can connect to: {}",
-            names.join(", ")
+            "this host's firewall refuses {client} as a client of service {service}, but member {} admits it",
+            phalanx_status::named(*admitted_by)
         );
-        findings.note(Subject::default(), detail, "set allowed_sources in each service that is not public");
+        let remedy = "give all members the same rules, and the same forwarder.bypass_firewall";
+        findings.fail(Subject::service(service), detail, remedy);
     }
 }
 

@@ -21,6 +21,7 @@ fn run_on(program: &[BpfInstruction], frame: &[u8], packet_type: u32) -> u32 {
         let mut jump = |taken: bool| at += usize::from(if taken { jt } else { jf });
         let loaded = match code {
             LD_W_ABS if k == PACKET_TYPE => Some(Some(packet_type)),
+            LD_W_ABS if k == MARK => Some(Some(0)),
             LD_W_ABS => Some(load(k as usize, 4)),
             LD_H_ABS => Some(load(k as usize, 2)),
             LD_B_ABS => Some(load(k as usize, 1)),

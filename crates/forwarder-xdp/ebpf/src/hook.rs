@@ -31,6 +31,16 @@ pub(crate) trait Hook: EbpfContext + Sized {
     /// The tail call table of this program type.
     fn stages() -> &'static ProgramArray;
 
+    /// The tail call table of this program type that leads to the host's firewall.
+    fn to_firewall() -> &'static ProgramArray;
+
+    /// The packet's mark. A packet at XDP has none.
+    fn mark(&self) -> u32 {
+        0
+    }
+
+    fn clear_mark(&self) {}
+
     /// The start of the bytes that can be accessed directly.
     fn start(&self) -> usize;
 

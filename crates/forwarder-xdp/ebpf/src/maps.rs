@@ -11,11 +11,11 @@ use phalanx_flow::syn_flood::SynMeter;
 use phalanx_flow::{FlowEntry, FlowKey, Row};
 
 use crate::abi::{
-    BACKEND_KEYS, BLOCK_WORDS, Backend, BackendName, ClientRoute, CpuCounters, CpuSyns, ECMP_ENTRIES, FRONT,
-    FRONT_REPLY_ENTRIES, FailedKey, FrontReply, FrontService, Header, HeaderExtension, Hop, Key4,
-    MAX_CLIENT_ROUTES, MAX_INTERFACE_MACS, MAX_MEMBERS, MAX_PEER_MACS, MAX_PREFIXES, MAX_REMOTE_VIPS, Member,
-    MemberKey, NamedKey, PLANS, Picks, Ports, ROW_BLOCKS, ROWS, ReplySource, ServiceKey, ServiceValue,
-    SynCopy, Written, stage,
+    AnswersKey, BACKEND_KEYS, BLOCK_WORDS, Backend, BackendName, ClientRoute, CpuCounters, CpuSyns,
+    ECMP_ENTRIES, FRONT, FRONT_REPLY_ENTRIES, FailedKey, FirewallAnswers, FrontReply, FrontService, Header,
+    HeaderExtension, Hop, Key4, MAX_ANSWERS, MAX_CLIENT_ROUTES, MAX_HOST_ADDRESSES, MAX_INTERFACE_MACS,
+    MAX_MEMBERS, MAX_PEER_MACS, MAX_PREFIXES, MAX_REMOTE_VIPS, Member, MemberKey, NamedKey, PLANS, Picks,
+    Ports, ROW_BLOCKS, ROWS, ReplySource, ServiceKey, ServiceValue, SynCopy, Written, stage,
 };
 use crate::backend_stats::{BackendStats, MAX_PAIRS, Pair, RowStarts};
 use crate::half_open_set::HalfOpenSet;
@@ -188,6 +188,25 @@ pub(crate) static STARTS: Array<RowStarts> = Array::with_max_entries(PLANS, 0);
 #[map]
 pub(crate) static PAIRS: PerCpuHashMap<Pair, BackendStats> =
     PerCpuHashMap::with_max_entries(MAX_PAIRS, NO_PREALLOC);
+/// The mark of the packets that the host's firewall has admitted, or 0 while the host has none to ask. Not pinned.
+#[map]
+pub(crate) static ADMITTED_MARK: Array<u32> = Array::with_max_entries(1, 0);
+/// The UDP flows and fragmented packets that need no answer of the firewall, by their hash. Not pinned.
+#[map]
+pub(crate) static PERMITS: Array<u64> = Array::with_max_entries(crate::stages::firewall::PERMIT_ENTRIES, 0);
+/// The firewall's answers for each service. Not pinned.
+#[map]
+pub(crate) static ANSWERS: LruHashMap<AnswersKey, FirewallAnswers> =
+    LruHashMap::with_max_entries(MAX_ANSWERS, 0);
+/// The addresses of this host, while it has a firewall. Not pinned.
+#[map]
+pub(crate) static HOST_ADDRESSES: HashMap<[u64; 2], u32> =
+    HashMap::with_max_entries(MAX_HOST_ADDRESSES, NO_PREALLOC);
+/// The tail call tables that lead to the firewall. They are not pinned, so they are empty without a daemon.
+#[map]
+pub(crate) static TO_FIREWALL: ProgramArray = ProgramArray::with_max_entries(1, 0);
+#[map]
+pub(crate) static TC_TO_FIREWALL: ProgramArray = ProgramArray::with_max_entries(1, 0);
 /// The state that stages pass to each other.
 #[map]
 pub(crate) static WORK: PerCpuArray<Work> = PerCpuArray::with_max_entries(1, 0);

@@ -2,6 +2,7 @@
 
 mod decide;
 mod entry_point;
+pub(crate) mod firewall;
 mod nat_reply;
 mod programs;
 mod receive_hand_off;

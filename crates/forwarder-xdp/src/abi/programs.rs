@@ -36,8 +36,10 @@ pub mod stage {
     pub const RESOLVE_REPLY: u32 = 15;
     /// Translates such a reply, and routes it to its client.
     pub const TO_CLIENT: u32 = 16;
+    /// Passes a first packet to the host's firewall.
+    pub const ASK: u32 = 17;
     /// The number of stages.
-    pub const COUNT: u32 = 17;
+    pub const COUNT: u32 = 18;
 }
 
 /// The names of the XDP programs, indexed by stage. The attached program, [`ENTRY`], is not a stage. The names of the tc
@@ -61,6 +63,7 @@ pub const STAGES: [&str; stage::COUNT as usize] = [
     "phalanx_reply_gather",
     "phalanx_reply_resolve",
     "phalanx_to_client",
+    "phalanx_ask",
 ];
 /// The program that is attached to the interfaces.
 #[cfg(not(target_arch = "bpf"))]
@@ -68,3 +71,9 @@ pub const ENTRY: &str = "phalanx";
 /// The program that changes flows for the daemon, which runs it through `BPF_PROG_TEST_RUN`.
 #[cfg(not(target_arch = "bpf"))]
 pub const APPLY: &str = "phalanx_apply";
+/// The program that leaves a packet to the host's firewall. It has a tail call table of its own.
+#[cfg(not(target_arch = "bpf"))]
+pub const PASS: &str = "phalanx_pass";
+/// The tc program that takes the packets back that the firewall has admitted.
+#[cfg(not(target_arch = "bpf"))]
+pub const ADMITTED: &str = "phalanx_admitted";

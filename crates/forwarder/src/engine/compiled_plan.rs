@@ -46,6 +46,8 @@ pub struct CompiledPlan {
     /// Backends by their short name in hand-offs, built on first use. A name that several backends share maps to
     /// [`BackendIndex::NONE`].
     named: OnceLock<HashMap<u32, BackendIndex>>,
+    /// The VIPs for [`Self::asks_firewall_at`].
+    asking_vips: OnceLock<HashSet<[u8; 16]>>,
     /// The shortest lifetime of an entry in any service, indexed by [`phalanx_flow::FlowState`].
     shortest_lifetime_ms: [u64; FLOW_STATES],
 }
@@ -120,6 +122,7 @@ impl CompiledPlan {
             slots,
             backends,
             named,
+            asking_vips: OnceLock::new(),
             shortest_lifetime_ms,
         })
     }
@@ -137,6 +140,19 @@ impl CompiledPlan {
     /// Whether `address` is a VIP, a gateway or a source address.
     pub fn is_service_address(&self, address: &[u8; 16]) -> bool {
         self.addresses.contains(address)
+    }
+
+    /// Whether `address` is the VIP of a service that asks the host's firewall.
+    pub fn asks_firewall_at(&self, address: &[u8; 16]) -> bool {
+        let asking = || self.plan.services.iter().filter(|service| service.asks_firewall);
+        self.asking_vips
+            .get_or_init(|| asking().map(|service| phalanx_flow::key::octets(service.address).0).collect())
+            .contains(address)
+    }
+
+    /// Whether the flow's service has lists of sources that keep its client out.
+    pub fn refuses_source(&self, key: &FlowKey) -> bool {
+        matches!(self.match_service(key, self.find_service(key)), ServiceMatch::Refused)
     }
 
     /// The size of the pool that has `address`, or 0 if it is no source address.

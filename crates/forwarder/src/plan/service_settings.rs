@@ -47,6 +47,8 @@ pub struct ServiceSettings {
     pub half_open: Duration,
     /// Forward each datagram to its hashed backend, without a record or a hand-off.
     pub is_stateless: bool,
+    /// If the host has a firewall, that must [admit](crate::Forwarder::ask_firewall) each flow that enters at this member.
+    pub asks_firewall: bool,
     /// New connections take their backend from the list of [picks](crate::Forwarder::set_picks), while it has any.
     pub has_picks: bool,
     /// Replicate a connection at its first packet. This is needed if members pick different backends, because the

@@ -1,4 +1,4 @@
-//! The settings that an interface needs while its host has VIPs on `lo`, and their previous values.
+//! The settings that an interface needs while VIPs are local to its host, and their previous values.
 //!
 //! Those of IPv4 are set for each interface, because netlink can do that where `/proc/sys` is read-only. Netlink cannot set
 //! them to 0, so they stay there.
@@ -38,8 +38,17 @@ pub(crate) struct InterfaceSettings(BTreeMap<String, i32>);
 impl InterfaceSettings {
     /// Applies all settings.
     pub(crate) fn apply(&mut self, netlink: &mut Netlink, link: &Link) -> phalanx_netlink::Result<()> {
-        self.change(netlink, link, FOR_ARP)?;
+        self.keep_arp_silent(netlink, link)?;
         self.accept_own_packets(netlink, link)
+    }
+
+    /// Keeps the interface from using the host's other local addresses in ARP.
+    pub(crate) fn keep_arp_silent(
+        &mut self,
+        netlink: &mut Netlink,
+        link: &Link,
+    ) -> phalanx_netlink::Result<()> {
+        self.change(netlink, link, FOR_ARP)
     }
 
     /// Makes the interface accept packets from the host's own addresses.

@@ -5,7 +5,7 @@
 use crate::classic_bpf::BpfInstruction;
 use crate::classic_bpf::{
     JEQ, JGE, JGT, JSET, JUMP, LD_B_ABS, LD_B_IND, LD_H_ABS, LD_H_IND, LD_MEM, LD_W_ABS, LD_W_IND, LDX_IMM,
-    LDX_MSH, RET, ST_MEM,
+    LDX_MSH, MARK, RET, ST_MEM,
 };
 
 /// `struct bpf_insn`.
@@ -55,6 +55,8 @@ const SCRATCH_WORDS: u32 = 16;
 /// `SKF_AD_OFF + SKF_AD_PKTTYPE` (include/uapi/linux/filter.h), and the offset of that field in `struct __sk_buff`.
 const PACKET_TYPE: u32 = (-0x1000_i32 + 4) as u32;
 const PACKET_TYPE_AT: i16 = 4;
+/// The offset of the mark in `struct __sk_buff`.
+const MARK_AT: i16 = 8;
 
 /// `bpf_ktime_get_ns`.
 const GET_TIME: i32 = 5;
@@ -109,6 +111,7 @@ pub(super) fn translate(program: &[BpfInstruction], end: Option<u64>) -> Option<
         };
         match code {
             LD_W_ABS if k == PACKET_TYPE => out.push(ins(LDX_W, A, PACKET, PACKET_TYPE_AT, 0)),
+            LD_W_ABS if k == MARK => out.push(ins(LDX_W, A, PACKET, MARK_AT, 0)),
             // Absolute loads of 4, 2 and 1 bytes have the same opcodes in both instruction sets.
             LD_W_ABS | LD_H_ABS | LD_B_ABS => out.push(ins(code as u8, 0, 0, 0, value)),
             // Loads relative to the index register also keep their opcodes.

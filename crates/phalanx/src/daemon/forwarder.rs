@@ -77,16 +77,17 @@ pub(super) struct Choice {
     pub(super) reason: Option<String>,
 }
 
-/// Starts the forwarder that the configuration names, or for `auto` the fastest that works.
-pub(super) fn start(config: &Config, plan: Plan) -> anyhow::Result<(Started, Choice)> {
+/// Starts the forwarder that the configuration names, or for `auto` the fastest that works. With `asks_firewall`, it
+/// admits no new flow until the host's firewall has.
+pub(super) fn start(config: &Config, plan: Plan, asks_firewall: bool) -> anyhow::Result<(Started, Choice)> {
     if !config.forwarder.is_auto {
         let kind = config.forwarder.kind;
-        return Ok((start_kind(config, kind, plan)?, Choice { kind, reason: None }));
+        return Ok((start_kind(config, kind, plan, asks_firewall)?, Choice { kind, reason: None }));
     }
-    let (started, kind, reason) = match start_kind(config, ForwarderKind::Tc, plan.clone()) {
+    let (started, kind, reason) = match start_kind(config, ForwarderKind::Tc, plan.clone(), asks_firewall) {
         Ok(started) => (started, ForwarderKind::Tc, "this host supports it".to_owned()),
         Err(error) if cfg!(feature = "rawsock") => {
-            let started = start_kind(config, ForwarderKind::Rawsock, plan)?;
+            let started = start_kind(config, ForwarderKind::Rawsock, plan, asks_firewall)?;
             (started, ForwarderKind::Rawsock, format!("tc is unavailable: {error:#}"))
         }
         Err(error) => return Err(error),
@@ -95,28 +96,33 @@ pub(super) fn start(config: &Config, plan: Plan) -> anyhow::Result<(Started, Cho
     Ok((started, Choice { kind, reason: Some(reason) }))
 }
 
-fn start_kind(config: &Config, kind: ForwarderKind, plan: Plan) -> anyhow::Result<Started> {
+fn start_kind(
+    config: &Config,
+    kind: ForwarderKind,
+    plan: Plan,
+    asks_firewall: bool,
+) -> anyhow::Result<Started> {
     super::capabilities::drop_unneeded(kind);
     match kind {
         #[cfg(feature = "rawsock")]
         ForwarderKind::Rawsock => {
             #[cfg(feature = "xdp")]
             xdp::detach_previous(config)?;
-            let forwarder = rawsock::start(config, plan)?;
+            let forwarder = rawsock::start(config, plan, asks_firewall)?;
             // The forwarder has the hand-off port now, so these are no running member's.
             remove_filters(config);
             Ok(Started { forwarder, adopted: None, is_pinned: false, end: Box::new(|_| ()) })
         }
         #[cfg(not(feature = "rawsock"))]
         ForwarderKind::Rawsock => {
-            let _ = (config, plan);
+            let _ = (config, plan, asks_firewall);
             anyhow::bail!("this binary was built without the `rawsock` feature")
         }
         #[cfg(feature = "xdp")]
-        ForwarderKind::Tc | ForwarderKind::Xdp => xdp::start(config, kind, plan),
+        ForwarderKind::Tc | ForwarderKind::Xdp => xdp::start(config, kind, plan, asks_firewall),
         #[cfg(not(feature = "xdp"))]
         ForwarderKind::Tc | ForwarderKind::Xdp => {
-            let _ = (config, plan);
+            let _ = (config, plan, asks_firewall);
             anyhow::bail!("this binary was built without the `xdp` feature")
         }
     }

@@ -15,6 +15,7 @@ use phalanx_flow::BackendId;
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_forwarder::{Forwarder, SendError};
 use phalanx_health::{HealthDriver, ProbeSender};
+use phalanx_host::firewall::Firewall;
 use phalanx_host::path_mtu::black_holes::BlackHoleDriver;
 use phalanx_host::pool_blackhole::PoolBlackhole;
 use phalanx_host::{InterfaceDriver, NextHopDriver, PathMtuDriver, tc_ingress_monitor};
@@ -39,6 +40,7 @@ use super::control::report::Monitors;
 use super::control::withdrawal::Withdrawal;
 use super::control::{ControlDriver, Ended, inboxes};
 use super::core_settings;
+use super::firewall_tests::FirewallTester;
 use super::forwarder::Choice;
 use super::kubernetes::Kubernetes;
 use super::membership::{MembershipDriver, MembershipEvent, XDP_LEASE};
@@ -66,6 +68,7 @@ pub(super) struct Member {
     pub(super) state: Reconciler,
     pub(super) identity: Identity,
     pub(super) forwarder: Arc<dyn Forwarder>,
+    pub(super) firewall: Firewall,
     pub(super) choice: Choice,
     /// The forwarder's tables outlive the process.
     pub(super) is_pinned: bool,
@@ -101,7 +104,13 @@ impl Member {
         let _interfaces = InterfaceDriver::start(Arc::clone(forwarder), file, &problems)?;
         forwarder.set_syn_flood_rate(file.forwarder.syn_flood_rate);
         let path_mtus = Arc::default();
-        let next_hops = NextHopDriver::start(Arc::clone(forwarder), file, Arc::clone(&path_mtus), &problems)?;
+        let next_hops = NextHopDriver::start(
+            Arc::clone(forwarder),
+            file,
+            Arc::clone(&path_mtus),
+            &self.firewall,
+            &problems,
+        )?;
         let _path_mtus = PathMtuDriver::start(file, &next_hops, &path_mtus, &problems);
 
         let (senders, inboxes) = inboxes::channels();
@@ -126,6 +135,13 @@ impl Member {
             &next_hops,
         );
         let advertiser = Arc::clone(&shared.advertiser);
+        let tester = FirewallTester {
+            local: file.member.id,
+            forwarder: Arc::clone(forwarder),
+            shared: Arc::clone(&shared),
+            peers: peers.clone(),
+        };
+        tester.spawn();
         let arp_budget = Arc::clone(advertiser.arp_budget());
         next_hops.share_arp_limit(move |now, interface| arp_budget.try_probe_neighbour(now, interface));
         let requests = senders.requests;
@@ -346,6 +362,8 @@ impl Member {
             changed_flows: core.changed_flows().clone(),
             routes,
             advertiser,
+            firewall: self.firewall.clone(),
+            firewall_report: ArcSwap::default(),
             kubernetes: ArcSwapOption::empty(),
         })
     }

@@ -11,6 +11,7 @@ mod compatibility;
 mod config_map;
 mod control;
 mod core_settings;
+mod firewall_tests;
 mod forwarder;
 #[cfg_attr(not(feature = "kubernetes"), path = "without_kubernetes.rs")]
 mod kubernetes;
@@ -35,9 +36,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use phalanx_config::Config;
+use phalanx_config::{BypassFirewall, Config};
 use phalanx_control::Planner;
 use phalanx_host::drop_after_leave;
+use phalanx_host::firewall::{self, Firewall};
 use phalanx_policy as policy;
 use phalanx_services::{KubernetesServices, StateDirectory};
 use phalanx_status::Problems;
@@ -121,6 +123,12 @@ async fn run_forwarder(
 ) -> anyhow::Result<Ended> {
     let identity = Identity::generate()?;
     let suspensions = control::Suspensions::at_start(&file, &stored.overrides, &stored.problems);
+    let obeys_firewall = file.forwarder.bypass_firewall != BypassFirewall::All;
+    if obeys_firewall {
+        firewall::check_kernel()?;
+    }
+    // The forwarder must know this before it takes its first packet.
+    let has_filter = obeys_firewall && firewall::has_filter();
     let start = |applied, kubernetes| {
         let derive = |file: &Arc<Config>| {
             let mut sources = Sources::new(Arc::clone(file), Arc::clone(&applied), Arc::clone(&kubernetes))?;
@@ -131,7 +139,7 @@ async fn run_forwarder(
         };
         let mut state = derive(&file)?;
         let planner = first_planner(state.desired())?;
-        let (started, choice) = forwarder::start(&file, planner.plan())?;
+        let (started, choice) = forwarder::start(&file, planner.plan(), has_filter)?;
         let mut file = Arc::clone(&file);
         if choice.kind != file.forwarder.kind {
             // The services fit this forwarder, so they stay the same. Its limits apply to later changes.
@@ -165,8 +173,24 @@ async fn run_forwarder(
         tracing::info!(boot, "resuming from pinned maps");
         phalanx_control::mark_all_stale(&*started.forwarder);
     }
+    let services = control::backends::planned(&file, state.effective());
+    let services = services.iter().map(|service| &service.settings);
+    let firewall = match Firewall::start(
+        &file,
+        services,
+        Arc::clone(&started.forwarder),
+        has_filter,
+        &stored.problems,
+    ) {
+        Ok(firewall) => firewall,
+        Err(error) => {
+            (started.end)(Keep::Adopted);
+            return Err(error);
+        }
+    };
     let member = Member {
         file,
+        firewall: firewall.clone(),
         state,
         identity,
         forwarder: Arc::clone(&started.forwarder),
@@ -181,6 +205,7 @@ async fn run_forwarder(
         Ok(Ended::Left { .. } | Ended::Moved(_)) => Keep::Nothing,
         Ok(Ended::Refused(_)) | Err(_) => Keep::Adopted,
     });
+    firewall.stop();
     ended
 }
 
@@ -190,7 +215,7 @@ fn first_planner(desired: &Desired) -> anyhow::Result<Planner> {
     let file = configuration.file();
     let settings = core_settings::planner(file, &configuration.sources.keys);
     let mut planner = Planner::new(settings).context("cluster.scoring")?;
-    planner.set_services(&control::backends::planned(file, &desired.overlay.effective.services));
+    planner.set_services(&control::backends::planned(file, &desired.overlay.effective));
     planner.set_blocks(Arc::clone(&desired.overlay.blocks));
     // The forwarder handles packets as soon as it starts, so its first plan has the backends that need no check.
     let now = Instant::now();

@@ -136,6 +136,10 @@ requests! {
     WithdrawVotes(Vec<ServiceBackend>) -> bool;
     /// Asks how long ago the receiver last forwarded a reply of each of these UDP services with NAT.
     ReplyAges(std::collections::BTreeSet<ServiceKey>) -> Vec<(ServiceKey, Duration)>;
+    /// Asks which VIPs the receiver's firewall is closed for, and which clients it has admitted. Since 0.10.
+    Firewall() -> super::firewall_tests::FirewallReport;
+    /// Asks whether the receiver's firewall admits each of these clients. Since 0.10.
+    FirewallAdmits(Vec<super::status::firewalls::Trial>) -> Option<Vec<bool>>;
 }
 
 /// Decodes a request as [`Incoming::decode`] does, and encodes it again. Only the fuzzer `peer_request` calls this.

@@ -220,11 +220,15 @@ fn settings_digest(config: &Config) -> u64 {
 #[cfg(test)]
 mod tests {
     use std::net::Ipv6Addr;
+    use std::sync::Arc;
+    use std::time::Instant;
 
-    use phalanx_config::{BackupSite, EffectiveServices, ScoringKind};
+    use phalanx_config::{BackupSite, ScoringKind};
+    use phalanx_control::overrides::Overrides;
     use phalanx_flow::FlowSeed;
     use phalanx_forwarder::ServiceKey;
     use phalanx_membership::KeyRing;
+    use phalanx_services::{Configured, Effective};
 
     use super::*;
     use crate::daemon::control::backends::planned;
@@ -260,7 +264,10 @@ mod tests {
         let new_planner = || {
             let keys = KeyRing::new(vec![[7; 32]]).unwrap();
             let mut planner = Planner::new(core_settings::planner(&config, &keys)).unwrap();
-            planner.set_services(&planned(&config, &EffectiveServices::new(config.services.clone())));
+            let configured = Arc::new(Configured::new(&config, Arc::default(), Arc::default()));
+            let effective =
+                Effective::new(configured, config.member.id, &Overrides::default(), Instant::now(), &[]);
+            planner.set_services(&planned(&config, &effective));
             planner
         };
         let (id, mut planner) = (config.member.id.0, new_planner());

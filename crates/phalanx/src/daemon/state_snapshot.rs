@@ -191,6 +191,10 @@ pub(crate) struct DaemonState {
     pub bgp: BgpSpeaker,
     /// Decides which VIPs this member advertises.
     pub advertiser: Arc<Advertiser>,
+    /// The host's side of asking its firewall.
+    pub firewall: phalanx_host::firewall::Firewall,
+    /// What the member tells its peers about that firewall.
+    pub firewall_report: ArcSwap<super::firewall_tests::FirewallReport>,
     /// The state of the Kubernetes controller, if it runs.
     pub kubernetes: ArcSwapOption<KubernetesStatus>,
 }

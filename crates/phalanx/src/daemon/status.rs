@@ -31,6 +31,7 @@ mod connections;
 mod doctor;
 mod explain;
 mod explain_decision;
+pub(super) mod firewalls;
 mod flow_counter;
 mod forecast;
 pub(super) mod handshake_problems;
@@ -62,6 +63,7 @@ pub(super) use rebalance::{EvictionOrder, FlowCount, RebalanceTarget};
 /// The parts that answer queries. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Queries {
+    pub(super) member: Arc<MemberHandle>,
     pub(super) counter: Arc<cluster_totals::Counter>,
     pub(super) connections: Arc<connections::ConnectionList>,
     pub(super) handshakes: Arc<handshakes::HandshakeCounter>,
@@ -92,6 +94,7 @@ impl Queries {
         ));
         let sites = sites::SiteList::spawn(Arc::clone(&member), file.cluster.sites.clone());
         Self {
+            member: Arc::clone(&member),
             connections: Arc::new(connections::ConnectionList::start(Arc::clone(&member))),
             missing_replies: missing_replies::MissingReplies::spawn(
                 Arc::clone(&member),

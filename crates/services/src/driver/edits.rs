@@ -135,6 +135,12 @@ impl<D: Daemon> Replica<D> {
         let is_forcible = obstacles.is_empty();
         let surprises = block_in_place(|| self.surprises(&applied.services));
         warnings.extend(first(surprises.warnings.into_iter().map(Into::into)));
+        let known: std::collections::HashSet<_> =
+            self.daemon.configured().services.iter().map(ServiceSpec::key).collect();
+        let added =
+            applied.services.iter().filter(is_changed).filter(|service| !known.contains(&service.key()));
+        let closed_ports = self.daemon.closed_port_warnings(added.cloned().collect()).await;
+        warnings.extend(first(closed_ports.into_iter().map(Into::into)));
         let risks = if request.force {
             Vec::new()
         } else {
@@ -194,11 +200,7 @@ impl<D: Daemon> Replica<D> {
     }
 
     fn surprises(&self, edited: &[ServiceSpec]) -> Surprises {
-        let surroundings = Surroundings {
-            now: Instant::now(),
-            overrides: &self.daemon.overrides(),
-            filters_input: self.daemon.filters_input(),
-        };
+        let surroundings = Surroundings { now: Instant::now(), overrides: &self.daemon.overrides() };
         surroundings.surprises(&self.state.applied.services, edited)
     }
 

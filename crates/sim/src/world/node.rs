@@ -332,6 +332,7 @@ pub(super) fn services(settings: &Settings, node: &Node) -> Vec<Service> {
                 half_open: settings.half_open,
                 fragment: false,
                 is_stateless: false,
+                asks_firewall: false,
                 has_picks: settings.balance.least_connections && protocol == phalanx_flow::key::TCP,
                 replicate_syn: settings.near,
             },

@@ -231,6 +231,7 @@ impl World {
                 has_picks: false,
                 source: None,
                 is_stateless: self.stateless && protocol == phalanx_flow::key::UDP,
+                asks_firewall: false,
                 replicate_syn: self.replicate_syn,
                 fragment: false,
             },

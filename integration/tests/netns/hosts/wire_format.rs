@@ -356,6 +356,7 @@ fn kernel_output_passes_independent_parsers(hook: Hook) {
                 data_address: ip("10.0.0.1"),
                 pins: None,
                 object: None,
+                asks_firewall: false,
             };
             Box::new(XdpForwarder::start(&config, plan).unwrap_or_else(|error| panic!("{error}")))
         });

@@ -102,6 +102,7 @@ fn try_forwarder(
         data_address: ip(OUR_ADDRESS),
         pins,
         object: None,
+        asks_firewall: false,
     };
     let forwarder = netns.enter(|| XdpForwarder::start(&config, World::default().plan())).expect("enter")?;
     forwarder.renew_lease(Duration::from_secs(60));

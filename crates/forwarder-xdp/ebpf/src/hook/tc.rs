@@ -22,8 +22,8 @@ use phalanx_flow::nat::{Checksum, ChecksumChange};
 use phalanx_flow::packet::{Frame as _, Packet, Reader as _};
 
 use super::{Hook, Tunnel, field};
-use crate::abi::{BY_DAEMON, BY_KERNEL, Hop};
-use crate::maps::TC_STAGES;
+use crate::abi::{BY_DAEMON, BY_KERNEL, Hop, LOOPBACK};
+use crate::maps::{TC_STAGES, TC_TO_FIREWALL};
 use crate::packet_access::{AfterEthernet, ETHERNET, with_ethernet};
 
 /// The bytes by which `bpf_skb_change_proto` grows or shrinks a packet: the difference between the two IP headers.
@@ -50,6 +50,22 @@ impl Hook for TcContext {
     }
 
     #[inline(always)]
+    fn to_firewall() -> &'static ProgramArray {
+        &TC_TO_FIREWALL
+    }
+
+    #[inline(always)]
+    fn mark(&self) -> u32 {
+        field::<{ offset_of!(__sk_buff, mark) }>(self) as u32
+    }
+
+    #[inline(always)]
+    fn clear_mark(&self) {
+        // SAFETY: the context pointer comes from the kernel, which lets a tc program write this field.
+        unsafe { (&raw mut (*skb(self)).mark).write_volatile(0) };
+    }
+
+    #[inline(always)]
     fn start(&self) -> usize {
         field::<{ offset_of!(__sk_buff, data) }>(self)
     }
@@ -61,7 +77,9 @@ impl Hook for TcContext {
 
     #[inline(always)]
     fn ingress(&self) -> u32 {
-        field::<{ offset_of!(__sk_buff, ifindex) }>(self) as u32
+        // Unlike `ifindex`, this still names the interface when the packet returns from the host's firewall. It is 0 for a
+        // packet that has not arrived anywhere.
+        (field::<{ offset_of!(__sk_buff, ingress_ifindex) }>(self) as u32).max(LOOPBACK)
     }
 
     #[inline(always)]

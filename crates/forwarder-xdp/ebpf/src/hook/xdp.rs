@@ -13,7 +13,7 @@ use phalanx_flow::packet::{Frame as _, Packet, Reader as _};
 
 use super::{Hook, Tunnel, field};
 use crate::abi::Hop;
-use crate::maps::STAGES;
+use crate::maps::{STAGES, TO_FIREWALL};
 
 impl Hook for XdpContext {
     const DROP: u32 = XDP_DROP;
@@ -25,6 +25,11 @@ impl Hook for XdpContext {
     #[inline(always)]
     fn stages() -> &'static ProgramArray {
         &STAGES
+    }
+
+    #[inline(always)]
+    fn to_firewall() -> &'static ProgramArray {
+        &TO_FIREWALL
     }
 
     #[inline(always)]

@@ -8,7 +8,9 @@ use phalanx_flow::packet::{Fragment, Link, Packet, PacketKind, Reader as _, pars
 use phalanx_flow::{Arrival, FlowSeed, Method, flow_hash};
 
 use super::send::{backend, hop_of_flow, is_translatable, link_in_words, to_backend};
-use super::{count, count_hit, counters, drop, header, line, nat_reply, shared_vip, stats, tail_call, work};
+use super::{
+    count, count_hit, counters, drop, firewall, header, line, nat_reply, shared_vip, stats, tail_call, work,
+};
 use crate::abi::{CpuCounters, Header, MAC_BITS, MAC_GROUP, MAX_MACS, drops, stage};
 use crate::decision_tables::{View, coarse_ms};
 use crate::flow_keys::{halves, in_words, of_words, opaque};
@@ -111,7 +113,8 @@ fn fast_path<H: Hook>(
     plans: u32,
     packet: Packet,
 ) -> u32 {
-    if matches!(packet.kind, PacketKind::TcpSyn) {
+    let is_syn = matches!(packet.kind, PacketKind::TcpSyn);
+    if is_syn && !firewall::is_asked() {
         return if packet.key.family == 4 {
             tail_call(ctx, counters, stage::SYN4)
         } else {
@@ -124,6 +127,17 @@ fn fast_path<H: Hook>(
     let lookups = Lookups::new();
     let view = View::<true>::new(header, plan, coarse_ms(counters), words, &lookups);
     let hash = flow_hash(FlowSeed(header.seed), &view.key(packet.key.family));
+    if is_syn
+        || matches!(packet.kind, PacketKind::Datagram)
+            && firewall::is_asked()
+            && !firewall::has_permit(hash, view.now_ms)
+            && !is_handed_off(packet, words, header)
+    {
+        // SAFETY: a fast path holds no reference to the per-packet state.
+        let Some(work) = (unsafe { start_work(plans) }) else { return H::DROP };
+        work.keep(packet, words);
+        return tail_call(ctx, counters, stage::ASK);
+    }
     let microflow_key = MicroflowKey::new(hash, plans, view.now_ms);
     // If the microflow cache is smaller than the header says, some flows have no line and use the flow tables.
     let mut line = line(hash, header);
@@ -224,6 +238,9 @@ fn continue_with<H: Hook>(
     if shared_vip::keeps_fragment(counters, header, core::hint::black_box(work)) {
         count(counters, Outcome::Passed);
         return H::PASS;
+    }
+    if !handed_off && firewall::is_asked() {
+        return tail_call(ctx, counters, stage::ASK);
     }
     // Two separate calls, because the kernel turns a tail call with a constant index into a direct jump.
     if handed_off { tail_call(ctx, counters, stage::OPEN) } else { tail_call(ctx, counters, stage::GATHER) }

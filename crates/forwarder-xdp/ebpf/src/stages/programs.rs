@@ -4,7 +4,7 @@ use aya_ebpf::macros::{classifier, xdp};
 use aya_ebpf::programs::{TcContext, XdpContext};
 
 use super::{
-    decide, entry_point, nat_reply, receive_hand_off, reply, send, source_nat, syn_fast_path,
+    decide, entry_point, firewall, nat_reply, receive_hand_off, reply, send, source_nat, syn_fast_path,
     write_flow_record,
 };
 
@@ -20,7 +20,7 @@ macro_rules! programs {
         #[classifier]
         #[inline(always)]
         pub fn $tc(ctx: TcContext) -> i32 {
-            $stage(&ctx) as i32
+            firewall::verdict_for_kernel(&ctx, $stage(&ctx))
         }
     )*};
 }
@@ -44,4 +44,6 @@ programs! {
     phalanx_reply_gather, phalanx_tc_reply_gather => source_nat::reply_gather_stage;
     phalanx_reply_resolve, phalanx_tc_reply_resolve => source_nat::reply_resolve_stage;
     phalanx_to_client, phalanx_tc_to_client => source_nat::to_client_stage;
+    phalanx_ask, phalanx_tc_ask => firewall::ask_stage;
+    phalanx_pass, phalanx_tc_pass => firewall::pass_stage;
 }

@@ -38,7 +38,10 @@ fn syn<H: Hook, const FAMILY: u8>(ctx: &H) -> u32 {
     // SAFETY: the program has taken no other reference.
     let (Some(counters), Some(&plans)) = (unsafe { (counters(), ACTIVE.get(0)) }) else { return H::DROP };
     let Some(header) = header(plans & 1) else { return H::DROP };
-    let Some(packet) = parse_plain::<_, FAMILY>(&ctx.frame()) else { return H::DROP };
+    // Only a SYN from the firewall's stage can have other headers, and the per-packet state has it already.
+    let Some(packet) = parse_plain::<_, FAMILY>(&ctx.frame()) else {
+        return tail_call(ctx, counters, stage::GATHER);
+    };
     let words = in_words(&packet.key);
     let packet = Packet { key: of_words(words, FAMILY), ..packet };
     if let Some(returned) = record_and_send(ctx, counters, header, plans & 1, &packet, words) {

@@ -10,6 +10,7 @@ use phalanx_control::{Control, Service};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::{ServiceKey, ServiceSettings};
 use phalanx_health::{HealthDriver, HealthError};
+use phalanx_services::Effective;
 use phalanx_status::Problems;
 use phalanx_verdicts::{Context, HealthChange, HealthTable, Verdicts, needs_every_choice, prefers_site};
 
@@ -20,8 +21,9 @@ use crate::daemon::reconcile::{Overlay, Selection};
 mod report;
 
 /// Converts the services to the representation that `phalanx_control` uses.
-pub(crate) fn planned(config: &Config, services: &EffectiveServices) -> Vec<Service> {
-    let service = |service: &ServiceSpec| Service {
+pub(crate) fn planned(config: &Config, effective: &Effective) -> Vec<Service> {
+    let outside_kubernetes = effective.configured.outside_kubernetes().len();
+    let service = |(position, service): (usize, &ServiceSpec)| Service {
         settings: ServiceSettings {
             address: service.address,
             port: service.port,
@@ -34,6 +36,8 @@ pub(crate) fn planned(config: &Config, services: &EffectiveServices) -> Vec<Serv
             source: service.source,
             mss: service.mss.and_then(|mss| mss.try_into().ok()),
             is_stateless: service.is_stateless,
+            asks_firewall: position < outside_kubernetes
+                && config.forwarder.bypass_firewall.asks_about(service),
             has_picks: service.balance == Balance::LeastConnections
                 && config.cluster.owner_site != OwnerSite::Entry,
             idle: service.idle_timeout,
@@ -57,7 +61,7 @@ pub(crate) fn planned(config: &Config, services: &EffectiveServices) -> Vec<Serv
         logs_connections: service.logs_connections,
         fails_fast: service.all_down == AllDown::Refuse,
     };
-    services.iter().map(service).collect()
+    effective.services.iter().enumerate().map(service).collect()
 }
 
 /// The verdicts on the backends, with the checks that feed them and the reports that follow from them.

@@ -10,7 +10,7 @@ use phalanx_forwarder_rawsock::{Config as Settings, RawsockForwarder};
 use phalanx_config::Config;
 
 /// Starts the forwarder with the configured settings.
-pub(super) fn start(config: &Config, plan: Plan) -> anyhow::Result<Arc<dyn Forwarder>> {
+pub(super) fn start(config: &Config, plan: Plan, asks_firewall: bool) -> anyhow::Result<Arc<dyn Forwarder>> {
     let forwarder = &config.forwarder;
     let defaults = Settings::new(forwarder.interfaces.clone(), config.member.address);
     let settings = Settings {
@@ -20,6 +20,7 @@ pub(super) fn start(config: &Config, plan: Plan) -> anyhow::Result<Arc<dyn Forwa
             half_open: forwarder.max_half_open as usize,
             ..defaults.limits
         },
+        asks_firewall,
         ..defaults
     };
     Ok(Arc::new(RawsockForwarder::start(&settings, plan)?))

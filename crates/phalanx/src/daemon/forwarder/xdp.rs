@@ -58,7 +58,12 @@ fn limits(config: &Config) -> TableLimits {
 }
 
 /// Starts the forwarder with the configured settings.
-pub(super) fn start(config: &Config, kind: ForwarderKind, plan: Plan) -> anyhow::Result<Started> {
+pub(super) fn start(
+    config: &Config,
+    kind: ForwarderKind,
+    plan: Plan,
+    asks_firewall: bool,
+) -> anyhow::Result<Started> {
     let forwarder = &config.forwarder;
     let mut pins = pin_directory(config);
     if forwarder.pin_dir == PinDir::Usual && !mount_bpf_file_system() {
@@ -79,6 +84,7 @@ pub(super) fn start(config: &Config, kind: ForwarderKind, plan: Plan) -> anyhow:
         data_address: config.member.address,
         pins,
         object: forwarder.bpf_object.clone(),
+        asks_firewall,
     };
     // The error's message already includes its causes, so drop the source chain.
     let started = XdpForwarder::start(&settings, plan).map_err(|error| anyhow::anyhow!("{error}"))?;

@@ -152,8 +152,8 @@ impl Daemon for CatalogDaemon {
         Arc::clone(&self.counter.member.shared.status.load().overrides)
     }
 
-    fn filters_input(&self) -> bool {
-        phalanx_netlink::filters_input().unwrap_or(false)
+    async fn closed_port_warnings(&self, services: Vec<ServiceSpec>) -> Vec<String> {
+        self.counter.member.closed_port_warnings(&services).await
     }
 
     fn file(&self) -> Arc<Config> {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use phalanx_admin::{Code, DoctorCheck, DoctorReport, EventKind, Freshness};
 use phalanx_config::Config;
 use phalanx_control::peer_replies::NoReply;
-use phalanx_doctor::{Facts, HostInfo, Peer, ProbeKind, Quic, Watch, Witness};
+use phalanx_doctor::{Facts, FirewallDisagreement, HostInfo, Peer, ProbeKind, Quic, Watch, Witness};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
 use tokio::sync::oneshot;
@@ -113,8 +113,9 @@ impl Doctor {
 
     /// Runs this member's tests.
     async fn examine(self: Arc<Self>) -> Option<Vec<DoctorCheck>> {
-        let (peers, _) = tokio::join!(
+        let (peers, disagreements, _) = tokio::join!(
             self.test_channels(),
+            self.member.firewall_disagreements(),
             tokio::time::timeout(PATH_TEST_TIMEOUT, self.until_vips_settle())
         );
         let (reply, checks) = oneshot::channel();
@@ -122,7 +123,11 @@ impl Doctor {
         let thread = std::thread::Builder::new().name("doctor".to_owned());
         thread
             .spawn(move || {
-                reply.send(phalanx_doctor::examine(&self.facts(peers), &*self.member.forwarder, &*self))
+                reply.send(phalanx_doctor::examine(
+                    &self.facts(peers, disagreements),
+                    &*self.member.forwarder,
+                    &*self,
+                ))
             })
             .ok()?;
         checks.await.ok()
@@ -171,7 +176,7 @@ impl Doctor {
     }
 
     /// Collects what the daemon knows. Blocks.
-    fn facts(&self, peers: Vec<Peer>) -> Facts {
+    fn facts(&self, peers: Vec<Peer>, firewall_disagreements: Vec<FirewallDisagreement>) -> Facts {
         let (status, advertisements) =
             (self.member.shared.status.load(), self.member.shared.advertiser.current());
         let services = status.services.iter().filter(|service| !status.configured.is_foreign(service));
@@ -187,6 +192,7 @@ impl Doctor {
         let mut vips = advertisements.statuses();
         vips.retain(|vip| !advertisements.is_of_other_sites(vip.address));
         Facts {
+            firewall_disagreements,
             config: Config { services, ..self.file.clone() },
             kubernetes_vips: status
                 .configured

@@ -158,6 +158,15 @@ pub(super) async fn explain_flow(handle: &MemberHandle, flow: FlowQuery) -> Expl
         if let Some(denial) = &explain.source_denial {
             explain.verdict = format!("packets are dropped: {denial}");
         }
+        let is_of_kubernetes =
+            status.configured.kubernetes_services().iter().any(|one| one.key() == service.key());
+        if explain.source_allowed != Some(false)
+            && !is_of_kubernetes
+            && let Some(refusal) =
+                handle.firewall_refusal(service, flow.source.ip(), flow.destination.port()).await
+        {
+            explain.verdict = format!("{refusal}; otherwise, {}", explain.verdict);
+        }
     }
     explain
 }

@@ -210,6 +210,7 @@ runs! {
 
     host_with_a_bridge_and_an_ingress_filter_and_source_nat: Pair, [Bridge, ForeignIngress];
     host_with_bridge_netfilter_and_source_nat: Pair, [BridgeNetfilter];
+    host_with_a_default_deny_firewall_and_source_nat: Pair, [DefaultDeny];
     host_with_an_egress_filter_and_source_nat: Pair, [ForeignEgress];
 
     host_with_a_bridge_and_an_ingress_filter_and_shared_hosts: SharedHosts, [Bridge, ForeignIngress];

@@ -44,6 +44,8 @@ pub(super) enum Surrounding {
     /// The server's firewall does this with the health checks, and passes the clients.
     ChecksDropped,
     ChecksRefused,
+    /// The members' firewall denies by default, and admits their own ports, the service and pings.
+    DefaultDeny,
     /// The members' interface is a bridge.
     Bridge,
     /// The same, with `br_netfilter` and a stateful firewall, as on a container host.
@@ -57,7 +59,14 @@ pub(super) enum Surrounding {
 impl Surrounding {
     /// Returns true if this is a property of the members' own hosts.
     pub(super) const fn is_of_members(self) -> bool {
-        matches!(self, Self::Bridge | Self::BridgeNetfilter | Self::ForeignIngress | Self::ForeignEgress)
+        matches!(
+            self,
+            Self::DefaultDeny
+                | Self::Bridge
+                | Self::BridgeNetfilter
+                | Self::ForeignIngress
+                | Self::ForeignEgress
+        )
     }
 
     /// The problems that are true.
@@ -112,6 +121,13 @@ impl Surrounding {
             Self::ClientResets => self.track_strictly(client, &format!("{is_unknown} {RESET}")),
             Self::RouterForwardsNoPings => {
                 self.add(router, "filter hook forward priority 0", "ip protocol icmp drop")
+            }
+            Self::DefaultDeny => {
+                let rules = format!(
+                    "policy drop; ct state established,related accept; iifname lo accept; ip protocol icmp accept; \
+                     udp dport {{ 6081, 7946, 7947 }} accept; tcp dport {PORT} accept"
+                );
+                members.iter().for_each(|host| self.filter(host, &rules));
             }
             Self::Bridge => network.use_bridges(),
             Self::BridgeNetfilter => {

@@ -17,13 +17,13 @@ use crate::nat::echo::{Connection, start_server};
 /// The VIP and port of [`floating_ip`].
 const FLOATING: ([u8; 4], u16) = ([10, 0, 1, 101], 80);
 
-/// Admits no TCP segment that connection tracking does not know, except to the servers.
+/// Admits no TCP segment that connection tracking does not know, except to the servers and the services.
 const STATEFUL_FIREWALL: &str = "table inet host {
     chain input {
         type filter hook input priority 0;
         ct state established,related accept
         iifname lo accept
-        tcp dport != 5432 drop
+        tcp dport != { 5000, 5432 } drop
     }
 }";
 

@@ -100,7 +100,7 @@ impl ControlDriver {
             if let Err(error) = self.backends.prepare_checks(services) {
                 return self.state.finish_rebuild(Err(error.to_string()));
             }
-            Some(planned(selection.overlay.configuration.file(), services))
+            Some(planned(selection.overlay.configuration.file(), &selection.overlay.effective))
         } else {
             None
         };
@@ -119,8 +119,15 @@ impl ControlDriver {
     fn install(&mut self, now: Instant, selection: &Selection) {
         let planned = self.prepared.as_mut().and_then(|prepared| prepared.planned.take());
         let planned = planned.expect("the reconciler installs only a reload that was prepared");
+        self.shared
+            .firewall
+            .set_services(selection.overlay.configuration.file(), planned.iter().map(|one| &one.settings));
         let result = self.core.reconfigure(now, &planned, &selection.backends.usable);
         if result.is_err() {
+            let plan = self.core.planner().plan();
+            self.shared
+                .firewall
+                .set_services(self.state.file(), plan.services.iter().map(|one| &one.settings));
             self.prepared = None;
         }
         self.state.finish_rebuild(result.map_err(|error| format!("{:#}", anyhow::Error::from(error))));

@@ -67,7 +67,7 @@ impl Member {
         let state = Reconciler::new(now, inputs);
         let services = state.effective().services.clone();
         let in_force = InForce {
-            planned: planned(state.file(), &services),
+            planned: planned(state.file(), state.effective()),
             shared_settings: state.desired().configuration().shared_settings.clone(),
             ..InForce::default()
         };
@@ -152,7 +152,7 @@ impl Member {
                 let result = refuse_port(&selection, REFUSED_PORT);
                 if result.is_ok() {
                     let overlay = &selection.overlay;
-                    in_force.planned = planned(overlay.configuration.file(), &overlay.effective.services);
+                    in_force.planned = planned(overlay.configuration.file(), &overlay.effective);
                 }
                 self.state.finish_rebuild(result);
                 "install"

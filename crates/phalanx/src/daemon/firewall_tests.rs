@@ -1,0 +1,216 @@
+//! Tests the services against this host's firewall, and tells the advertiser about those whose port was never opened.
+//!
+//! [`FirewallTests`] decides. This task collects the clients, sends the probes, and asks the peers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use ipnet::IpNet;
+use phalanx_advertise::ClosedVips;
+use phalanx_config::ServiceSpec;
+use phalanx_flow::{MemberId, Record};
+use phalanx_forwarder::{Forwarder, ScanCursor, ServiceKey};
+use phalanx_host::firewall::{Firewall, Probe};
+use phalanx_membership::Release;
+use phalanx_netlink::Netlink;
+use serde::{Deserialize, Serialize};
+
+use super::peer_rpc::{self, Limits};
+use super::peers::Peers;
+use super::policy::firewall::{FirewallTests, MAX_CLIENTS, Outcome, made_up_clients};
+use super::state_snapshot::{DaemonState, Status};
+
+/// The interval at which the task looks for work, and the shorter one while a starting member waits for its first test.
+const ROUND_EVERY: Duration = Duration::from_secs(1);
+const START_POLL: Duration = Duration::from_millis(20);
+
+/// A starting member advertises nothing while it waits for its peers' replies.
+const PEER_LIMITS: Limits = Limits { timeout: Duration::from_millis(500), ..Limits::DEFAULT };
+
+/// The most slices of the flow table that one search for clients reads. Each has a few thousand records.
+const MAX_SLICES: usize = 64;
+
+/// What a member tells its peers about its firewall. This is a wire format.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct FirewallReport {
+    /// The VIPs that the member leaves to its peers.
+    closed: BTreeSet<IpAddr>,
+    /// A client that it has admitted to each of some services.
+    admitted: Vec<(ServiceKey, IpAddr)>,
+}
+
+pub(super) struct FirewallTester {
+    pub(super) local: MemberId,
+    pub(super) forwarder: Arc<dyn Forwarder>,
+    pub(super) shared: Arc<DaemonState>,
+    pub(super) peers: Peers,
+}
+
+impl FirewallTester {
+    /// Starts the task. If the host has a filter, the member advertises nothing until the first test has ended.
+    pub(super) fn spawn(self) {
+        self.shared.advertiser.set_awaits_firewall_test(self.shared.firewall.is_asked());
+        tokio::spawn(async move {
+            // Only a member that has joined has its peers' records.
+            while self.shared.firewall.is_asked() && !self.shared.readiness.current().obstacles.is_empty() {
+                tokio::time::sleep(START_POLL).await;
+            }
+            let reporter = self.shared.problems.reporter();
+            let mut tests = FirewallTests::default();
+            loop {
+                self.round(&mut tests).await;
+                self.shared.advertiser.set_awaits_firewall_test(false);
+                reporter.report(Instant::now(), tests.conditions(&self.shared.status.load().services));
+                phalanx_status::next_tick(ROUND_EVERY).await;
+            }
+        });
+    }
+
+    async fn round(&self, tests: &mut FirewallTests) {
+        let services = self.shared.firewall.services();
+        let cluster = Arc::clone(&self.shared.status.load().cluster);
+        let answers = |service| {
+            // A firewall may well admit the members and nobody else.
+            let mut answers = self.forwarder.firewall_answers(service);
+            answers
+                .admitted
+                .take_if(|client| cluster.members.iter().any(|member| member.address.ip() == *client));
+            answers
+        };
+        let due = tests.update(Instant::now(), &services, self.shared.firewall.is_asked().then_some(answers));
+        if !due.is_empty() {
+            let reports = self.ask_peers().await;
+            let (firewall, forwarder) = (self.shared.firewall.clone(), Arc::clone(&self.forwarder));
+            let status = self.shared.status.load_full();
+            let run = move || test(&firewall, &*forwarder, &status, &due, &reports);
+            for (service, outcome) in tokio::task::spawn_blocking(run).await.unwrap_or_default() {
+                tests.handle_outcome(service, outcome);
+            }
+        }
+        let closed: BTreeSet<IpAddr> = if self.shared.firewall.is_incomplete() {
+            services.iter().map(|service| service.address).collect()
+        } else {
+            tests.handicaps().map(|service| service.address).collect()
+        };
+        // Published before the question, so that of two members that close at once, at least one knows of the other.
+        let report = FirewallReport { closed: closed.clone(), admitted: tests.admitted_clients().collect() };
+        self.shared.firewall_report.store(Arc::new(report));
+        let reports = if closed.is_empty() { BTreeMap::new() } else { self.ask_peers().await };
+        let closed_peers =
+            |vip| reports.iter().filter(move |(_, report)| report.closed.contains(&vip)).map(|(id, _)| *id);
+        let vips: ClosedVips = closed.into_iter().map(|vip| (vip, closed_peers(vip).collect())).collect();
+        self.shared.advertiser.set_closed_vips(vips);
+    }
+
+    /// A member of 0.9 has no report, and admits everyone.
+    async fn ask_peers(&self) -> BTreeMap<MemberId, FirewallReport> {
+        let view = Arc::clone(&self.shared.status.load().view);
+        let peers =
+            view.members.iter().filter(|peer| peer.id != self.local && !peer.predates(Release::V0_10));
+        let replies =
+            self.peers.ask_all(peers.map(|peer| peer.id).collect(), peer_rpc::Firewall(), PEER_LIMITS).await;
+        replies.into_iter().filter_map(|(id, reply)| Some((id, reply.ok()?))).collect()
+    }
+}
+
+/// The addresses around this host, from which clients are made up.
+pub(super) struct Neighbourhood {
+    subnets: Vec<IpNet>,
+    /// The addresses that are no clients': those of this host, of the members and of the services.
+    taken: BTreeSet<IpAddr>,
+}
+
+impl Neighbourhood {
+    pub(super) fn read(status: &Status) -> Self {
+        let own = Netlink::open().and_then(|mut netlink| netlink.addresses()).unwrap_or_default();
+        let members = status.cluster.members.iter().map(|member| member.address.ip());
+        let served =
+            status.services.iter().flat_map(|service| service.source_addresses().chain([service.address]));
+        let subnets = own.iter().filter(|own| !own.address.is_loopback());
+        Self {
+            subnets: subnets
+                .filter_map(|own| Some(IpNet::new(own.address, own.prefix).ok()?.trunc()))
+                .collect(),
+            taken: own.iter().map(|own| own.address).chain(members).chain(served).collect(),
+        }
+    }
+
+    pub(super) fn made_up_clients(&self, service: &ServiceSpec) -> Vec<IpAddr> {
+        made_up_clients(service, &self.subnets, &self.taken)
+    }
+}
+
+/// Tests the `due` services. One that cannot be tested has no outcome.
+fn test(
+    firewall: &Firewall,
+    forwarder: &dyn Forwarder,
+    status: &Status,
+    due: &[ServiceKey],
+    reports: &BTreeMap<MemberId, FirewallReport>,
+) -> Vec<(ServiceKey, Outcome)> {
+    let neighbourhood = Neighbourhood::read(status);
+    let taken = &neighbourhood.taken;
+    let services: Vec<&ServiceSpec> =
+        status.services.iter().filter(|service| due.contains(&service.key())).collect();
+    let mut known = recorded_clients(forwarder, &services, taken);
+    for (service, client) in reports.values().flat_map(|report| &report.admitted) {
+        if service.port != 0 && !taken.contains(client) {
+            known.entry(*service).or_default().insert(Probe { service: *service, client: *client });
+        }
+    }
+    let trial = |spec: &&ServiceSpec| {
+        let service = spec.key();
+        if let Some(probes) = known.get(&service) {
+            return Some((service, probes.clone(), Outcome::RefusedKnown));
+        }
+        let clients = neighbourhood.made_up_clients(spec).into_iter();
+        let probes: BTreeSet<Probe> = clients.map(|client| Probe { service, client }).collect();
+        (!probes.is_empty()).then_some((service, probes, Outcome::RefusedMadeUp))
+    };
+    let trials: Vec<(ServiceKey, BTreeSet<Probe>, Outcome)> = services.iter().filter_map(trial).collect();
+    let probes: Vec<Probe> = trials.iter().flat_map(|(_, probes, _)| probes).copied().collect();
+    let admitted = match firewall.probe(&probes) {
+        Ok(admitted) => admitted,
+        Err(error) => {
+            tracing::debug!(error = format!("{error:#}"), "cannot test the host's firewall");
+            return Vec::new();
+        }
+    };
+    let outcome = |(service, probes, refusal): (_, BTreeSet<Probe>, _)| {
+        (service, if probes.is_disjoint(&admitted) { refusal } else { Outcome::Admitted })
+    };
+    trials.into_iter().map(outcome).collect()
+}
+
+/// Returns some clients of each service that has records in the flow table, except those with a `taken` address.
+fn recorded_clients(
+    forwarder: &dyn Forwarder,
+    services: &[&ServiceSpec],
+    taken: &BTreeSet<IpAddr>,
+) -> BTreeMap<ServiceKey, BTreeSet<Probe>> {
+    let mut by_vip: BTreeMap<(IpAddr, u8), Vec<&ServiceSpec>> = BTreeMap::new();
+    for service in services {
+        by_vip.entry((service.address, service.key().protocol)).or_default().push(service);
+    }
+    let mut found: BTreeMap<ServiceKey, BTreeSet<Probe>> = BTreeMap::new();
+    let mut visit = |Record { key, .. }: &Record| {
+        let (client, port) = (key.source_address(), u16::from_be_bytes(key.destination_port));
+        let candidates = by_vip.get(&(key.destination_address(), key.protocol)).into_iter().flatten();
+        let service =
+            candidates.filter(|service| service.ports().contains(&port)).min_by_key(|one| one.ports().len());
+        if let Some(service) = service.filter(|_| !taken.contains(&client)) {
+            let probes = found.entry(service.key()).or_default();
+            if probes.len() < MAX_CLIENTS {
+                probes.insert(Probe { service: ServiceKey { port, ..service.key() }, client });
+            }
+        }
+    };
+    let mut cursor = ScanCursor::default();
+    for _ in 0..MAX_SLICES {
+        let Some(next) = forwarder.visit_slice(cursor, &mut visit) else { break };
+        cursor = next;
+    }
+    found
+}

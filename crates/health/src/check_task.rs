@@ -135,8 +135,7 @@ impl<N: Network> Task<N> {
             next_hop_waits.by_ref().for_each(drop);
             let outcome = match &result {
                 Ok(()) => Outcome::Passed,
-                Err(CheckFailure::Status { .. } | CheckFailure::Content(_)) => Outcome::Rejected,
-                Err(failure) if failure.is_negative_reply() => Outcome::Refused,
+                Err(failure) if failure.is_negative_reply() => Outcome::Rejected,
                 Err(CheckFailure::Local(_)) => Outcome::NotRun,
                 Err(_) if lacked_route || lacks_route() => Outcome::NotRun,
                 Err(_) => Outcome::Silent,

@@ -190,7 +190,7 @@ impl Verdicts {
         unagreed
     }
 
-    /// Finds the failed servers that lose their connections even without a successor: those that answer with the wrong role,
+    /// Finds the failed servers that lose their connections even without a successor: those that deny or refuse a role check,
     /// and those that have been unhealthy for [`ABANDONED_AFTER`]. Returns true if they have changed.
     pub(crate) fn find_abandoned(&mut self, now: Instant) -> bool {
         let earlier = std::mem::take(&mut self.writers.unhealthy_since);

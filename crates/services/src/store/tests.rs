@@ -170,7 +170,13 @@ fn services_of_0_8_are_stored_and_exported_as_by_that_release() {
         let mut records = crate::applied::definition(service);
         if service.has_one_writer() {
             // The next edit also spells out the defaults for one writer.
-            let settings = phalanx_config::ServiceDefinition { backend: Vec::new(), ..service.definition() };
+            let mut settings = service.definition();
+            for (spec, backend) in service.backends.iter().zip(std::mem::take(&mut settings.backend)) {
+                if backend.health.is_some() {
+                    let record = serde_json::to_string(&backend).unwrap();
+                    records.backends.insert(crate::applied::backend_identity(spec), record);
+                }
+            }
             records.settings = serde_json::to_string(&settings).unwrap();
         }
         assert_eq!(Some(records), stored.definition());

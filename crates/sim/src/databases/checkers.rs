@@ -19,7 +19,7 @@ use phalanx_verdicts::Finding;
 
 use super::clients::{Attempt, Connection};
 use super::member::index_of;
-use super::scenario::{Change, Database, Scenario, Scope};
+use super::scenario::{Change, Database, Filter, Scenario, Scope};
 use super::{Planted, World};
 use crate::checks::Violation;
 
@@ -97,6 +97,8 @@ struct ServerHistory {
     replica_at: Option<Duration>,
     /// Since when it has done so.
     replica_since: Option<Duration>,
+    /// When it last refused a role check, as a primary does whose Patroni has died.
+    refused_at: Option<Duration>,
     /// When a member last had it drained, for any reason.
     out_at: Option<Duration>,
     /// When it first took a connection, unless the writes may have moved back since.
@@ -165,7 +167,12 @@ impl World<'_> {
             let passes = running.all(|member| self.truth.passes_for(member, server));
             let truth = &self.truth.servers[server];
             let is_replica = truth.runs && !truth.is_frozen && !self.truth.takes_writes(server);
+            let is_refused = |member| self.truth.filter(member, server) == Filter::Rejects;
+            let refuses = !truth.runs || (0..self.machines.len()).any(is_refused);
             let history = &mut self.checkers.servers[server];
+            if refuses && self.scenario.database == Database::Roles {
+                history.refused_at = Some(now);
+            }
             history.sound_at = if is_sound { Some(now) } else { history.sound_at };
             history.out_at = if is_out { Some(now) } else { history.out_at };
             history.replica_at = if is_replica { Some(now) } else { history.replica_at };
@@ -486,6 +493,7 @@ impl World<'_> {
         let history = &self.checkers.servers[server];
         let may_reset = self.scenario.resets_on_failure
             || self.is_recent(history.replica_at)
+            || self.is_recent(history.refused_at)
             || self.is_recent(self.checkers.partitioned_at)
             || self.now >= history.passed_at + ABANDONED_AFTER;
         if history.sound_since.is_none() && !may_reset {

@@ -95,7 +95,7 @@ impl World<'_> {
         let refusal = if is_planted(Planted::RejectionIsLocal) && filter == Filter::Rejects {
             Outcome::NotRun
         } else {
-            Outcome::Refused
+            Outcome::Rejected
         };
         let (began, progress) = match check.state {
             State::Idle => return,
@@ -111,18 +111,22 @@ impl World<'_> {
             }
             State::Connecting { began } => {
                 check.state = State::AwaitingReply { began };
-                (began, Progress::Waits(server.delay + Duration::from_millis(2)))
+                (began, Progress::Waits(server.delay.min(check.key.timeout) + Duration::from_millis(2)))
             }
-            State::AwaitingReply { began } if is_reached && !server.is_frozen => (
-                began,
-                Progress::Ends(if self.truth.takes_writes(check.server) {
-                    Outcome::Passed
-                } else if is_planted(Planted::WrongRoleIgnored) {
-                    Outcome::Refused
-                } else {
-                    Outcome::Rejected
-                }),
-            ),
+            State::AwaitingReply { began }
+                if is_reached && !server.is_frozen && server.delay < check.key.timeout =>
+            {
+                (
+                    began,
+                    Progress::Ends(if self.truth.takes_writes(check.server) {
+                        Outcome::Passed
+                    } else if is_planted(Planted::WrongRoleIgnored) {
+                        Outcome::Silent
+                    } else {
+                        Outcome::Rejected
+                    }),
+                )
+            }
             State::AwaitingReply { began } if now >= began + check.key.timeout => (
                 began,
                 Progress::Ends(if is_planted(Planted::StallIsWrongRole) {

@@ -39,7 +39,7 @@ pub enum Planted {
     ShortTimeout,
     /// Every peer consents, so each member changes its server by its own checks.
     ChangesAlone,
-    /// An answer with the wrong role counts as a refused connection.
+    /// An answer with the wrong role counts as a timeout.
     WrongRoleIgnored,
     /// A check that times out counts as an answer with the wrong role.
     StallIsWrongRole,

@@ -35,8 +35,6 @@ pub enum Outcome {
     Passed,
     /// The backend replied, and the reply failed the check.
     Rejected,
-    /// The backend or a firewall refused or broke off the check, which therefore says nothing about a role.
-    Refused,
     /// The backend did not reply.
     Silent,
     /// A fault of this host prevented the check.
@@ -131,7 +129,7 @@ pub struct BackendCheck {
     pub failing_since: Option<Instant>,
     /// The latest check failed without a reply from the backend.
     pub is_silent: bool,
-    /// The latest check got a complete reply, which failed it.
+    /// The latest check got a reply or a refusal, which failed it.
     pub(crate) has_wrong_answer: bool,
     /// The start of the last check to which the backend replied in any way.
     pub last_reply_at: Option<Instant>,
@@ -211,7 +209,7 @@ impl BackendCheck {
         self.last_duration = Some(ended - began);
         let event = match checked.outcome {
             Outcome::Passed => Event::Passed,
-            Outcome::Rejected | Outcome::Refused => Event::Rejected,
+            Outcome::Rejected => Event::Rejected,
             Outcome::Silent | Outcome::NotRun => Event::TimedOut,
         };
         if event == Event::Passed {

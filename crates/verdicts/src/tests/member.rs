@@ -75,7 +75,7 @@ impl Member {
     }
 
     /// Runs one second for each word, whose letters are the results of the backends' checks: passed (`.`), rejected (`x`),
-    /// refused (`r`), silent (`-`), or none (`_`). Returns [`Self::in_use`] after each second.
+    /// silent (`-`), or none (`_`). Returns [`Self::in_use`] after each second.
     pub(super) fn run(&mut self, seconds: &str) -> String {
         let second = |results: &str| {
             self.now += SECOND;
@@ -83,7 +83,6 @@ impl Member {
                 let outcome = match result {
                     '.' => Outcome::Passed,
                     'x' => Outcome::Rejected,
-                    'r' => Outcome::Refused,
                     _ => Outcome::Silent,
                 };
                 let change = self.subscribers[index].record(&result_at(self.now, outcome));

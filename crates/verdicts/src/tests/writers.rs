@@ -72,7 +72,6 @@ fn writer_without_a_successor_loses_its_connections_for_a_wrong_role_or_after_a_
         ("rr", "xx", 3, true),
         ("rr", "-x", 60, false),
         ("rr", "-x", 64, true),
-        ("rr", "rx", 60, false),
         ("rs", "xx", 60, false),
         ("rs", "xx", 64, true),
     ] {

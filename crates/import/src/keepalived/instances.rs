@@ -84,8 +84,7 @@ pub(super) fn read(root: &Statement, instances: Vec<Addresses<'_>>, reader: &mut
             hooks: notify::read(block, "INSTANCE", priority, reader),
         });
         // The owner of the addresses accepts their packets in any case.
-        let accepts = block.last(&["accept", "no_accept"]);
-        if let Some(line) = accepts.filter(|line| line.keyword == "no_accept" && priority != OWNER) {
+        if let Some(line) = dropping_line(block, &globals).filter(|_| priority != OWNER) {
             reader.obstruct(
                 line,
                 "keepalived drops all packets to the addresses, while the members would accept them",
@@ -96,6 +95,19 @@ pub(super) fn read(root: &Statement, instances: Vec<Addresses<'_>>, reader: &mut
     }
     note_failover_scripts(root, reader);
     groups
+}
+
+/// Returns the line because of which keepalived drops the packets to an instance's addresses, if it does.
+fn dropping_line<'a>(instance: &'a Statement, globals: &[&'a Statement]) -> Option<&'a Statement> {
+    if let Some(accepts) = instance.last(&["accept", "no_accept"]) {
+        return Some(accepts).filter(|line| line.keyword == "no_accept");
+    }
+    let global = |keyword| globals.iter().find_map(|block| block.last(&[keyword]));
+    let strict = instance.last(&["strict_mode"]).or_else(|| global("vrrp_strict"))?;
+    let is_off = matches!(strict.argument(0), Some("off" | "false" | "no"));
+    // Without a chain's name, this keyword turns keepalived's firewall rules off.
+    let adds_no_rules = global("vrrp_iptables").is_some_and(|line| line.argument(0).is_none());
+    Some(strict).filter(|_| !is_off && !adds_no_rules)
 }
 
 /// Reads all words of a list's entry.

@@ -132,6 +132,7 @@ fn addresses_are_left_out_unless_everything_that_chooses_their_machine_is_conver
         ("vrrp_sync_group g {;group {;a;};track_file { role };}", "", "track_file"),
         ("", "notify_master \"/bin/promote --password=hunter2\"", "password"),
         ("", "no_accept", "drops all packets"),
+        ("", "strict_mode", "drops all packets"),
         ("", "vrf inside", "that network"),
         (&pair("FILE_CHECK"), "", "FILE_CHECK"),
         (&pair("PING_CHECK"), "", "PING_CHECK"),

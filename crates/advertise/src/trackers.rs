@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use phalanx_config::{RunAs, TrackerConfig, shown};
+use phalanx_config::{RunAs, TrackerConfig, shown_program};
 use phalanx_health::run_program;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -68,7 +68,7 @@ impl Script {
             ticks.tick().await;
             let result = run_program(&self.command, self.run_as.as_ref(), &[], self.timeout).await;
             if verdict.handle_result(result.is_ok(), if result.is_ok() { self.rise } else { self.fall }) {
-                let program = shown(&self.command[0]);
+                let program = shown_program(&self.command[0]);
                 match &result {
                     Ok(()) => tracing::info!(%program, "tracker passes"),
                     Err(reason) => tracing::warn!(%program, reason, "tracker fails"),

@@ -74,9 +74,9 @@ impl Connection {
         }
     }
 
-    /// Like [`Self::for_query`], but prefers the Unix socket if this user may use it, because the daemon may answer a
-    /// read-only client with cached results of `phalanx doctor`.
-    pub(crate) fn for_doctor(&self) -> anyhow::Result<Client> {
+    /// Like [`Self::for_query`], but prefers the Unix socket if this user may use it, because a read-only client gets
+    /// no secrets of checks, and may get cached results of `phalanx doctor`.
+    pub(crate) fn for_full_query(&self) -> anyhow::Result<Client> {
         let is_default = self.requested.is_none() && self.has_default_admin();
         if is_default && std::os::unix::net::UnixStream::connect(&self.options.socket).is_ok() {
             return self.client(Listener::Unix);

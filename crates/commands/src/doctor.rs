@@ -28,7 +28,7 @@ pub struct Doctor {
 pub(crate) async fn doctor(Doctor { all, daemon }: &Doctor) -> anyhow::Result<ExitCode> {
     let request = Request::get("/v1/doctor").timeout(TIMEOUT);
     let (printed, report): (_, DoctorReport) =
-        show_from(&daemon.connection.for_doctor()?, daemon.json, request, |report, names| {
+        show_from(&daemon.connection.for_full_query()?, daemon.json, request, |report, names| {
             text::doctor::report(report, names, *all)
         })
         .await?;

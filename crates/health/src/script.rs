@@ -9,7 +9,7 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_config::{CheckKey, CheckTarget, RunAs, printable, shown, without_repeated};
+use phalanx_config::{CheckKey, CheckTarget, RunAs, printable, shown_program, without_repeated};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe::{self, Receiver};
@@ -94,7 +94,7 @@ async fn run(
     limit: Duration,
     slot: impl Send + 'static,
 ) -> Result<(), CheckFailure> {
-    let program = shown(&command[0]);
+    let program = shown_program(&command[0]);
     let local = |error| CheckFailure::Local(format!("cannot run script {program}: {error}"));
     let (mut child, mut pipe) = spawn(command, run_as, environment).map_err(local)?;
     let group = Group(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));

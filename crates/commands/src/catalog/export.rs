@@ -28,7 +28,7 @@ pub struct Export {
 }
 
 pub(crate) async fn export(Export { source, site, etag_file, daemon }: &Export) -> anyhow::Result<ExitCode> {
-    let client = daemon.connection.for_query()?;
+    let client = daemon.connection.for_full_query()?;
     // The daemon writes the document, so that it keeps fields that this program is too old to know.
     let mut request = Request::get("/v1/services/-/export")
         .parameter("source", source)

@@ -34,11 +34,35 @@ pub fn may_be_secret(request: &str) -> bool {
 
 /// Returns `reply` without the secrets of a path or of a script's arguments, which a server or the script may repeat.
 pub fn without_repeated<'a>(reply: &str, request: impl IntoIterator<Item = &'a str>) -> String {
-    // An argument with spaces is a shell's script or a header. Its words are ordinary ones.
-    let parts = request.into_iter().filter(|part| !part.contains(' '));
-    let pieces = parts.flat_map(|part| part.split(['/', '?', '&', '=', ':', '@']));
+    let words = request.into_iter().flat_map(arguments_in);
+    let pieces = words.flat_map(|word| word.split(['/', '?', '&', '=', ':', '@', '"', '\'']));
     let secrets = pieces.filter(|piece| may_be_secret(piece));
     secrets.fold(reply.to_owned(), |reply, secret| reply.replace(secret, NOT_SHOWN))
+}
+
+/// Returns an argument itself or, if it is a shell's script, the arguments of its commands.
+fn arguments_in(argument: &str) -> Vec<&str> {
+    if !argument.contains(char::is_whitespace) {
+        return vec![argument];
+    }
+    let mut arguments = Vec::new();
+    for command in argument.split([';', '|', '\n']).flat_map(|commands| commands.split("&&")) {
+        let mut words = command.split_whitespace().peekable();
+        // The first word is the program, unless it sets a variable. What the script prints is meant to be shown.
+        let program = words.next_if(|word| !word.contains('='));
+        if program != Some("echo") || argument.contains('|') && !argument.contains("||") {
+            arguments.extend(words);
+        }
+    }
+    arguments
+}
+
+/// Returns a script's program for messages. A command that is written as one string has its arguments there too.
+pub fn shown_program(program: &str) -> String {
+    match program.split_once([' ', '=']) {
+        Some((start, _)) => format!("{} {NOT_SHOWN}", crate::shown(start)),
+        None => crate::shown(program),
+    }
 }
 
 impl ServiceDefinition {
@@ -46,7 +70,9 @@ impl ServiceDefinition {
     pub fn hide_secrets(&mut self) {
         let of_backends = self.backend.iter_mut().filter_map(|backend| backend.health.as_mut());
         for HealthDefinition { path, send, send_hex, command, .. } in of_backends.chain(&mut self.health) {
-            let arguments = command.iter_mut().flat_map(|command| command.iter_mut().skip(1));
+            let is_argument = |(index, word): &(usize, &mut String)| *index > 0 || word.contains(' ');
+            let arguments =
+                command.iter_mut().flatten().enumerate().filter(is_argument).map(|(_, word)| word);
             for text in [path, send, send_hex].into_iter().flatten().chain(arguments) {
                 if may_be_secret(text) {
                     *text = NOT_SHOWN.to_owned();
@@ -86,8 +112,16 @@ mod tests {
             (&["-a", "hunter2", "ping"], "-a hunter2: ping failed", "-a (not shown): ping failed"),
             (&["--url=redis://app:hunter2@db"], "bad password hunter2", "bad password (not shown)"),
             (&["-c", "echo broken; exit 1"], "broken", "broken"),
+            (
+                &["-c", "redis-cli AUHT 'hunter2' || echo down"],
+                "redis-cli: 'hunter2' down",
+                "redis-cli: '(not shown)' down",
+            ),
+            (&["-c", "echo AUTH hunter2 | nc db 6379"], "wrong: hunter2", "wrong: (not shown)"),
+            (&["-c", "KEY=hunter2 check"], "wrong: hunter2", "wrong: (not shown)"),
         ] {
             assert_eq!(without_repeated(reply, request.iter().copied()), expected);
         }
+        assert_eq!(shown_program("/bin/redis-cli -a hunter2"), "/bin/redis-cli (not shown)");
     }
 }

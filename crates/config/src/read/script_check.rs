@@ -24,7 +24,8 @@ pub(crate) fn command(value: &DeValue<'_>) -> Read<Vec<String>> {
     let words = items.iter().map(|item| values::string(item.get_ref()).map(str::to_owned));
     let words = words.collect::<Read<Vec<String>>>()?;
     if !words[0].starts_with('/') {
-        return Err(values::wrong("the program's absolute path first".to_owned(), items[0].get_ref()));
+        let program = crate::shown_program(&words[0]);
+        return Err((Kind::Value, format!("expected the program's absolute path first, not \"{program}\"")));
     }
     if words.iter().any(|word| word.contains('\0')) {
         return Err((Kind::Value, "a command cannot contain a NUL character: remove it".to_owned()));
@@ -83,5 +84,5 @@ pub(crate) fn warning(program: &str, host: &dyn Environment) -> Option<String> {
             hidden?
         ))
     })?;
-    Some(format!("{} {problem}", shown(program)))
+    Some(format!("{} {problem}", crate::shown_program(program)))
 }

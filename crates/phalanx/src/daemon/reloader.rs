@@ -133,12 +133,21 @@ impl Reloader {
     /// Returns warnings about the new addresses that other hosts use. They refuse no file, which must work at a restart too.
     async fn check_addresses(&self, file: &Arc<Config>) -> Vec<String> {
         let Some(addresses) = &self.addresses else { return Vec::new() };
-        let report = addresses.check(Arc::clone(file), file.services.clone()).await;
+        let suspended = addresses.shared.status.load().configured.suspended_vips.clone();
+        let (left_out, services): (Vec<_>, Vec<_>) =
+            file.services.iter().cloned().partition(|service| suspended.contains(&service.address));
+        let report = addresses.check(Arc::clone(file), services).await;
         let conflicts = report.conflicts.into_iter().map(|conflict| format!("{conflict}, which loses it"));
-        let warnings: Vec<String> = first(conflicts.chain(report.warnings));
+        let mut warnings: Vec<String> = first(conflicts.chain(report.warnings));
         for detail in &warnings {
             tracing::warn!(detail, "new address may be in use");
         }
+        warnings.extend(left_out.iter().map(|service| {
+            format!(
+                "service {} is still not in force, so keep the program that has its VIP running; `phalanx problems` says why",
+                service.name
+            )
+        }));
         warnings
     }
 

@@ -172,7 +172,7 @@ codes! {
         "A VIP is configured on a member's interface, so that host answers ARP and NDP for it even if it cannot serve it"
         "Stop keepalived or whatever has added the address, and delete it from the interface";
     /// See [a VIP that another program has](../operate/members.md#a-vip-that-another-program-has).
-    VipSuspended = "vip_suspended" Warning
+    VipSuspended = "vip_suspended" Warning raise_after 2
         "Another program had a VIP on the interface of a starting member, so the site puts no service of that VIP in force"
         "To take the VIP, apply one of its services, or run `phalanx undrain --member` at that site";
     /// The problem is a warning if one has left the VIP to the other, and is then reported after 10 s.

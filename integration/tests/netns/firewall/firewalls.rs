@@ -8,8 +8,9 @@ use phalanx_integration::stdout_of;
 
 use super::*;
 
-/// Starts a lone member, lets `raise` set up a firewall that admits only the known client, and compares.
-fn compare_with_a_plain_server<T>(raise: impl FnOnce(&Netns, &Path) -> T) {
+/// Starts a lone member, lets `raise` set up a firewall that admits only the known client, and compares. The host's own
+/// programs must reach the VIPs of `own_families`.
+fn compare_with_a_plain_server<T>(own_families: &[Family], raise: impl FnOnce(&Netns, &Path) -> T) {
     let mut site = Site::new(1);
     // A lone member's own programs need this with DSR.
     site.host(1).sysctl(&[("net/ipv4/conf/all/rp_filter", "2")]).unwrap();
@@ -31,7 +32,7 @@ fn compare_with_a_plain_server<T>(raise: impl FnOnce(&Netns, &Path) -> T) {
     }
     assert!(site.metric(1, "phalanx_drops_total", "firewall") >= 4.0);
     // The firewall has no rule for the host's own programs, which need none.
-    for family in FAMILIES {
+    for family in own_families {
         let own = || try_once(family.member(1), Request::Connection, (family.vip(), PORT).into());
         until("the host's own program is served", || site.host(1).enter(own).unwrap() == Answer::Served);
     }
@@ -39,7 +40,7 @@ fn compare_with_a_plain_server<T>(raise: impl FnOnce(&Netns, &Path) -> T) {
 
 #[test]
 fn nftables_that_drops() {
-    compare_with_a_plain_server(|host, _| {
+    compare_with_a_plain_server(&FAMILIES, |host, _| {
         set_rules(
             host,
             &format!("{BASICS}; {}", rules_for(Client::Known, "iifname eth0 ct state new accept")),
@@ -49,7 +50,7 @@ fn nftables_that_drops() {
 
 #[test]
 fn nftables_that_rejects_without_connection_tracking() {
-    compare_with_a_plain_server(|host, _| {
+    compare_with_a_plain_server(&FAMILIES, |host, _| {
         let [resets, errors] =
             ["meta l4proto tcp reject with tcp reset", "reject with icmpx admin-prohibited"];
         set_rules(host, &[resets, errors].map(|verdict| rules_for(Client::Stranger, verdict)).join("; "));
@@ -58,7 +59,7 @@ fn nftables_that_rejects_without_connection_tracking() {
 
 #[test]
 fn legacy_iptables() {
-    compare_with_a_plain_server(|host, directory| {
+    compare_with_a_plain_server(&FAMILIES, |host, directory| {
         for (tool, family) in ["iptables-legacy", "ip6tables-legacy"].into_iter().zip(FAMILIES) {
             let rule = format!("-A INPUT -s {} -j REJECT", Client::Stranger.address(family));
             stdout_of(
@@ -71,7 +72,7 @@ fn legacy_iptables() {
 
 #[test]
 fn ufw() {
-    compare_with_a_plain_server(|host, directory| {
+    compare_with_a_plain_server(&FAMILIES, |host, directory| {
         let [v4, v6] = FAMILIES.map(Family::client);
         // ufw writes to these directories, so it gets copies.
         let script = format!(
@@ -85,7 +86,8 @@ fn ufw() {
 
 #[test]
 fn firewalld() {
-    compare_with_a_plain_server(|host, directory| {
+    // Its `IPv6_rpfilter` stays on for the clients, and drops the DSR replies to the host's own programs.
+    compare_with_a_plain_server(&[Family::V4], |host, directory| {
         let root = std::env::var("PHALANX_FIREWALLD")
             .expect("the directory into which firewalld's packages are unpacked");
         let [v4, v6] = FAMILIES.map(Family::client);

@@ -10,7 +10,7 @@ use crate::host::checks::HostChecks;
 use crate::syntax::file;
 use crate::syntax::toml_reader::{At, Section};
 use crate::syntax::values::{self, Read};
-use crate::{BytePattern, Exchange, Payload, SecretBytes, printable};
+use crate::{BytePattern, Exchange, NOT_SHOWN, Payload, SecretBytes, printable};
 
 /// The longest request or pattern, in bytes.
 const MAX_BYTES: usize = Exchange::MAX_REQUEST;
@@ -46,6 +46,10 @@ pub(crate) fn request_file(
     let found = match host.read_request(&path) {
         Ok(found) => found,
         Err(error) => {
+            // The request itself may have been written in place of a path.
+            let name = name
+                .split_once(' ')
+                .map_or_else(|| name.clone(), |(start, _)| format!("{start} {NOT_SHOWN}"));
             let message = format!("cannot read {name} ({error}): every member needs this file");
             section.fail(line, FIELD, Kind::Environment, message);
             return None;

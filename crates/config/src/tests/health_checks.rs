@@ -261,6 +261,7 @@ fn error_about_a_request_does_not_quote_its_secret() {
         ("kind = 'tcp'\nexpect = '+'\nsend_hex = 'hunter2'", "hexadecimal"),
         (&long, "1024 bytes"),
         ("kind = 'script'\ncommand = '/bin/check -a hunter2'", "a list"),
+        ("kind = 'tcp'\nexpect = '+'\nsend_file = 'AUTH hunter2'", "cannot read"),
         ("kind = 'script'\ncommand = ['check -a hunter2']", "absolute path"),
         ("kind = 'script'\ncommand = ['KEY=hunter2', '/bin/check']", "absolute path"),
         ("kind = 'tcp'\nexpect = '+'\nsend = '(not shown)'", "read-write token"),

@@ -22,11 +22,18 @@ step_install() {
         ln -sf "$PWD"/prometheus/usr/bin/{prometheus,promtool} bin/
     fi
     # Installing firewalld would start it.
+    install_packages gir1.2-nm-1.0 python3-nftables
     if [[ ! -d firewalld ]]; then
-        install_packages gir1.2-nm-1.0 python3-nftables
         rm -f ./*firewall*.deb
         apt-get download -qq -o APT::Sandbox::User=root firewalld python3-firewall
         for package in ./*firewall*.deb; do dpkg-deb --extract "$package" firewalld; done
+    fi
+    # NetworkManager would also take over the host's interfaces.
+    install_packages libbluetooth3 libcurl3-gnutls libmm-glib0 libndp0 libnm0 libteamdctl0
+    if [[ ! -d network-manager ]]; then
+        rm -f network-manager_*.deb
+        apt-get download -qq -o APT::Sandbox::User=root network-manager
+        dpkg-deb --extract network-manager_*.deb network-manager
     fi
     [[ -x venv/bin/pip ]] || python3 -m venv venv
     venv/bin/pip install --quiet --disable-pip-version-check openapi-python-client==0.29.1 \
@@ -44,7 +51,7 @@ step_optimised() {
 namespace_tests() {
     needs install build optimised
     PATH=$tools/venv/bin:$PATH PHALANX_FORWARDER=$1 PHALANX_PROGRAM=$optimised PHALANX_FIREWALLD=$tools/firewalld \
-        nextest run --profile "$2" "${area_options[@]}" "${@:3}"
+        PHALANX_NETWORK_MANAGER=$tools/network-manager nextest run --profile "$2" "${area_options[@]}" "${@:3}"
 }
 
 # define_step NAME COMMAND...

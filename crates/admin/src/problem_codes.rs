@@ -370,7 +370,7 @@ codes! {
         "Remove the cause that the problem names, such as a missing capability";
     /// See [a port that was never opened](../set-up/firewall.md#a-port-that-was-never-opened).
     FirewallClosed = "firewall_closed" Warning
-        "A member's firewall has never admitted a client of a service, so the member leaves the VIP to its peers"
+        "A member's firewall refuses a service's clients and has never admitted one, so the member leaves the VIP to its peers"
         "Open the service's port on that member";
     /// See [a port that was never opened](../set-up/firewall.md#a-port-that-was-never-opened).
     FirewallRefusesClients = "firewall_refuses_clients" Critical

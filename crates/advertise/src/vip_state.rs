@@ -224,7 +224,7 @@ impl fmt::Display for Reason {
                 write!(f, "router {router} does not answer on {interface}, but answers another member")
             }
             Self::Unstable => f.write_str("this member is unstable, and a stable one can advertise it"),
-            Self::FirewallClosed => f.write_str("the host's firewall admits no client of one of its services, but a peer's does"),
+            Self::FirewallClosed => f.write_str("the host's firewall refuses the clients of one of its services, but a peer's admits them"),
             Self::ServedElsewhere(why) => f.write_str(why),
             Self::Awaits(member) => write!(
                 f,

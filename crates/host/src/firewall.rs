@@ -152,6 +152,11 @@ impl Firewall {
         }
     }
 
+    /// Returns true if the host has a firewall that the member obeys, also while it has no service.
+    pub fn is_obeyed(&self) -> bool {
+        lock(&self.0.published).is_asking
+    }
+
     /// Returns true if the member asks the firewall about any service.
     pub fn is_asked(&self) -> bool {
         let published = lock(&self.0.published);

@@ -38,13 +38,13 @@ const MAC_TYPE: i32 = 9;
 const PROTOCOL_TYPE: i32 = 12;
 const PORT_TYPE: i32 = 13;
 
-/// An interface whose frames take the detour, if they are for its MAC address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// An interface whose frames take the detour, if they are for one of its MAC addresses.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entrance {
     /// The interface's index.
     pub index: u32,
-    /// The interface's MAC address.
-    pub mac: Mac,
+    /// The destinations that are this host's. With `br_netfilter`, the frames for a bridge's guests pass `prerouting` too.
+    pub macs: Vec<Mac>,
     /// The mark with which its packets leave on `lo`.
     pub mark: u32,
 }
@@ -90,7 +90,7 @@ impl InputDetour {
     /// Checks that the kernel has all that the tables need, and changes nothing.
     pub fn check_support(name: &str) -> Result<()> {
         let rules = DetourRules {
-            entrances: vec![Entrance { index: LOOPBACK, mac: Mac::default(), mark: 1 }],
+            entrances: vec![Entrance { index: LOOPBACK, macs: vec![Mac::default()], mark: 1 }],
             ..DetourRules::default()
         };
         let [(family, table), _] = tables(name);
@@ -269,8 +269,10 @@ fn sender_selection(family: Family, rules: &DetourRules) -> Vec<Vec<Expression>>
         verdict(NF_ACCEPT),
     ]];
     for entrance in &rules.entrances {
-        let to_host = compare_mac(DESTINATION_MAC, NFT_CMP_EQ, entrance.mac);
-        selection.push([&arrives_on(entrance.index)[..], &to_host, &[verdict(NFT_RETURN)]].concat());
+        for mac in &entrance.macs {
+            let to_host = compare_mac(DESTINATION_MAC, NFT_CMP_EQ, *mac);
+            selection.push([&arrives_on(entrance.index)[..], &to_host, &[verdict(NFT_RETURN)]].concat());
+        }
     }
     selection.push(vec![verdict(NF_ACCEPT)]);
     selection

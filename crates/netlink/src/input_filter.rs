@@ -11,7 +11,7 @@ use netlink_sys::Socket;
 use socket2::{Domain, Protocol, Type};
 
 use crate::Family;
-use crate::nftables::{self, has_nat_chain, visit_chains};
+use crate::nftables::{self, OWNED, has_nat_chain, visit_all};
 
 /// Paths of a chain's nested attributes. A base chain's use count is the number of its rules.
 const TABLE: &[u16] = &[1];
@@ -19,6 +19,10 @@ const HOOK: &[u16] = &[4, 1];
 const POLICY: &[u16] = &[5];
 const USE_COUNT: &[u16] = &[6];
 const KIND: &[u16] = &[7];
+
+/// Paths of a table's attributes.
+const NAME: &[u16] = &[1];
+const FLAGS: &[u16] = &[2];
 
 /// `NF_INET_INGRESS`.
 const INET_INGRESS: i32 = 5;
@@ -47,16 +51,24 @@ const TARGET_BYTES: usize = 32;
 const LEGACY_ACCEPT: i32 = -2;
 
 /// Returns true if a chain at `ingress`, `prerouting` or `input` has a rule, or a policy other than accept. The tables
-/// whose names begin with `own_prefix` do not count.
+/// that belong to a process, and whose names begin with `own_prefix`, do not count.
 pub fn has_input_filter(own_prefix: &str) -> io::Result<bool> {
     if has_legacy_input_filter() {
         return Ok(true);
     }
     let mut found = false;
     for (family, hooks) in INPUT_HOOKS {
-        visit_chains(family, |chain| {
+        // An operator may well name a table after this program.
+        let mut unowned = Vec::new();
+        visit_all(libc::NFT_MSG_GETTABLE, family, |table| {
+            if find(table, FLAGS).try_into().is_ok_and(|flags| i32::from_be_bytes(flags) & OWNED == 0) {
+                unowned.push(find(table, NAME));
+            }
+        })?;
+        visit_all(libc::NFT_MSG_GETCHAIN, family, |chain| {
             let is_at_input = hooks.iter().any(|hook| find(chain, HOOK) == hook.to_be_bytes());
-            let is_foreign = !find(chain, TABLE).starts_with(own_prefix.as_bytes());
+            let table = find(chain, TABLE);
+            let is_foreign = !table.starts_with(own_prefix.as_bytes()) || unowned.contains(&table);
             let is_empty =
                 find(chain, USE_COUNT) == [0; 4] && find(chain, POLICY) == libc::NF_ACCEPT.to_be_bytes();
             found |= is_at_input && is_foreign && !is_empty && find(chain, KIND) == b"filter\0";

@@ -36,6 +36,10 @@ pub struct HiddenRoutes {
 }
 
 impl HiddenRoutes {
+    fn is_suppressed_by(&self, rule: &RuleMessage) -> bool {
+        rule.attributes.contains(&RuleAttribute::SuppressIfGroup(self.group))
+    }
+
     /// The rules besides that for the local table, in their order.
     fn rules(&self, family: Family) -> Vec<RuleMessage> {
         let marked = [OF_KERNEL, RuleAttribute::FwMark(self.mark), RuleAttribute::FwMask(self.mark)];
@@ -54,8 +58,6 @@ impl Netlink {
         let _turn = lock_local_rule();
         let listed = self.rule_messages(family)?;
         let wanted = hidden.rules(family);
-        let hiding = RuleAttribute::SuppressIfGroup(hidden.group);
-        let hides = |rule: &RuleMessage| rule.attributes.contains(&hiding);
         let is_among = |listed: &[RuleMessage], rule: &RuleMessage| {
             listed.iter().any(|one| has_attributes_of(one, rule))
         };
@@ -72,13 +74,15 @@ impl Netlink {
             let mut overtaken = from_local.iter().take_while(|one| priority_of(one) == 0).filter(is_foreign);
             return overtaken.try_for_each(|one| self.move_rule_to_end(one));
         }
-        let is_hidden = from_local.first().is_some_and(hides);
+        // Another program may have added a second rule for the local table, which would find the hidden routes.
+        let mut local_rules = from_local.iter().filter(|rule| is_local_rule(rule));
+        let is_hidden = !from_local.is_empty() && local_rules.all(|rule| hidden.is_suppressed_by(rule));
         if is_hidden && wanted.iter().all(|rule| is_among(&listed, rule)) {
             return Ok(());
         }
         self.delete_rules(&listed, &wanted)?;
         if !is_hidden {
-            self.replace_local_rule(Some(hidden.group))?;
+            self.replace_local_rules(|rule| !hidden.is_suppressed_by(rule), Some(hidden.group))?;
         }
         wanted.into_iter().try_for_each(|rule| self.new_rule(rule))
     }
@@ -88,23 +92,46 @@ impl Netlink {
         let _turn = lock_local_rule();
         let listed = self.rule_messages(family)?;
         let had_rules = self.delete_rules(&listed, &hidden.rules(family))?;
-        let hiding = RuleAttribute::SuppressIfGroup(hidden.group);
-        let is_hidden = listed.iter().any(|rule| is_local_rule(rule) && rule.attributes.contains(&hiding));
+        let is_hidden = listed.iter().any(|rule| is_local_rule(rule) && hidden.is_suppressed_by(rule));
         if is_hidden {
-            self.replace_local_rule(None)?;
+            self.replace_local_rules(|rule| hidden.is_suppressed_by(rule), None)?;
         }
         Ok(had_rules || is_hidden)
     }
 
-    /// Gives the IPv4 rule for the local table another `suppress_ifgroup`. It keeps its place among the other rules.
-    fn replace_local_rule(&mut self, group: Option<u32>) -> Result<()> {
-        let listed = self.rule_messages(Family::V4)?;
-        let Some(position) = listed.iter().position(is_local_rule) else {
+    /// Gives each IPv4 rule for the local table that `is_outdated` another `suppress_ifgroup`.
+    fn replace_local_rules(
+        &mut self,
+        is_outdated: impl Fn(&RuleMessage) -> bool,
+        group: Option<u32>,
+    ) -> Result<()> {
+        let mut listed = self.rule_messages(Family::V4)?;
+        let count = listed.iter().filter(|rule| is_local_rule(rule)).count();
+        if count == 0 {
             return Err(Error::Answer {
                 operation: "change the routing rule for the local table".to_owned(),
                 reason: "no rule looks that table up for all packets".to_owned(),
             });
-        };
+        }
+        // The deletion of a plain rule can hit a replaced one of the same priority instead, so a rule may need several turns.
+        for _ in 0..count * count {
+            let Some(position) = listed.iter().position(|rule| is_local_rule(rule) && is_outdated(rule))
+            else {
+                break;
+            };
+            self.replace_local_rule(&listed, position, group)?;
+            listed = self.rule_messages(Family::V4)?;
+        }
+        Ok(())
+    }
+
+    /// Replaces the rule at `position`, which keeps its place among the other rules.
+    fn replace_local_rule(
+        &mut self,
+        listed: &[RuleMessage],
+        position: usize,
+        group: Option<u32>,
+    ) -> Result<()> {
         let old = &listed[position];
         let mut new = as_request(old);
         new.attributes

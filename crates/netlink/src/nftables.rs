@@ -10,7 +10,7 @@ use crate::socket::{HEADER_BYTES, RECEIVE_BYTES};
 use crate::{Error, Mac, Result};
 
 /// `NFT_TABLE_F_OWNER`, since Linux 5.12: the table ends with its socket, and `nft flush ruleset` skips it.
-const OWNED: i32 = 2;
+pub(crate) const OWNED: i32 = 2;
 
 /// Size of `struct nfgenmsg`, which precedes the attributes.
 const FAMILY_BYTES: usize = 4;
@@ -195,10 +195,10 @@ pub(crate) fn has_nat_chain() -> io::Result<bool> {
     })
 }
 
-/// Calls `visit` with the attributes of each chain of a family.
-pub(crate) fn visit_chains(family: i32, mut visit: impl FnMut(&[u8])) -> io::Result<()> {
+/// Calls `visit` with the attributes of each object of a family. `request` is `NFT_MSG_GETTABLE` or `NFT_MSG_GETCHAIN`.
+pub(crate) fn visit_all(request: i32, family: i32, mut visit: impl FnMut(&[u8])) -> io::Result<()> {
     let socket = open()?;
-    socket.send(&message(nftables(libc::NFT_MSG_GETCHAIN), NLM_F_DUMP, [family as u8, 0, 0, 0], &[]), 0)?;
+    socket.send(&message(nftables(request), NLM_F_DUMP, [family as u8, 0, 0, 0], &[]), 0)?;
     receive_any(&socket, |attributes| {
         visit(attributes);
         false

@@ -262,9 +262,7 @@ fn host_warnings(config: &Config) -> Vec<String> {
     out.extend(
         dry_start::refusal(config).map(|refusal| format!("a member would refuse this file: {refusal}")),
     );
-    out.extend(
-        firewall::refusal(config).map(|refusal| format!("a member would refuse this file: {refusal}")),
-    );
+    out.extend(firewall::warning(config));
     if let Some(refusal) = phalanx_commands::refusal_for_old_members(config) {
         out.push(format!("the running member would refuse this file: {refusal}"));
     }

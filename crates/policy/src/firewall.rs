@@ -1,9 +1,9 @@
 //! Decides when a member tests a service against its host's firewall, and what follows from the results.
 //!
 //! ```text
-//!   a new service ─► Untested ── all refused ─► Closed, with a handicap ─┐
-//!                        │ one passes                                    │ one passes
-//!   no filter yet ─►   Open ◄────────────────────────────────────────────┘
+//!   a new service ─► Untested ── too few pass ─► Closed, with a handicap ─┐
+//!                        │ enough pass                                    │ enough pass
+//!   no filter yet ─►   Open ◄─────────────────────────────────────────────┘
 //!                        └── real clients are refused, and all tested ones too ─► Closed, without a handicap
 //! ```
 //! A real client that the firewall admits ends the tests of its service for good.
@@ -37,19 +37,46 @@ const STRANGERS: [IpAddr; 2] = [
 /// The result of one test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The firewall admits at least one of the clients.
+    /// The firewall admits most of the clients that the cluster has served, or else one made-up client.
     Admitted,
     /// It refuses all of some clients that the cluster has served.
     RefusedKnown,
+    /// It refuses at least half of them. A rule for the whole LAN admits a monitor, although the port was never opened.
+    RefusedMany,
     /// It refuses all made-up clients.
     RefusedMadeUp,
+}
+
+impl Outcome {
+    /// The result for clients that the cluster has served.
+    pub const fn of_known(admitted: usize, refused: usize) -> Self {
+        match admitted {
+            0 => Self::RefusedKnown,
+            _ if admitted <= refused => Self::RefusedMany,
+            _ => Self::Admitted,
+        }
+    }
+
+    /// The result for made-up clients, of which a firewall may rightly refuse most.
+    pub const fn of_made_up(admitted: usize) -> Self {
+        if admitted == 0 { Self::RefusedMadeUp } else { Self::Admitted }
+    }
+}
+
+/// Whether the host has all parts that lead a packet through its firewall.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HostSetup {
+    /// A refusal is the firewall's.
+    Complete,
+    /// Clients fail whatever the rules say.
+    Incomplete,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Untested,
     Open,
-    Closed { is_handicap: bool, has_known_clients: bool },
+    Closed { is_handicap: bool, outcome: Outcome, example: IpAddr },
     Admitting(IpAddr),
 }
 
@@ -110,16 +137,19 @@ impl FirewallTests {
         due
     }
 
-    /// Takes the result of a test that [`Self::update`] has asked for.
-    pub fn handle_outcome(&mut self, key: ServiceKey, outcome: Outcome) {
+    /// Takes the result of a test that [`Self::update`] has asked for, with one of the clients that were refused.
+    pub fn handle_outcome(&mut self, key: ServiceKey, outcome: Outcome, refused: Option<IpAddr>) {
         let Some(Service { stage, .. }) = self.services.get_mut(&key) else { return };
         let is_handicap = matches!(stage, Stage::Untested | Stage::Closed { is_handicap: true, .. });
-        // Records end while their clients are refused, so made-up clients are no news then.
-        let had_known_clients = matches!(stage, Stage::Closed { has_known_clients: true, .. });
-        *stage = match outcome {
-            Outcome::Admitted => Stage::Open,
-            Outcome::RefusedKnown => Stage::Closed { is_handicap, has_known_clients: true },
-            Outcome::RefusedMadeUp => Stage::Closed { is_handicap, has_known_clients: had_known_clients },
+        let is_closed = match outcome {
+            Outcome::Admitted => false,
+            // At a port that has been open, these are bans.
+            Outcome::RefusedMany => is_handicap,
+            Outcome::RefusedKnown | Outcome::RefusedMadeUp => true,
+        };
+        *stage = match refused {
+            Some(example) if is_closed => Stage::Closed { is_handicap, outcome, example },
+            _ => Stage::Open,
         };
     }
 
@@ -139,33 +169,47 @@ impl FirewallTests {
     }
 
     /// Returns the problems of the closed ones among `services`.
-    pub fn conditions(&self, services: &[ServiceSpec]) -> Vec<Condition> {
-        services.iter().filter_map(|spec| condition_of(spec, self.services.get(&spec.key())?)).collect()
+    pub fn conditions(&self, services: &[ServiceSpec], setup: HostSetup) -> Vec<Condition> {
+        services
+            .iter()
+            .filter_map(|spec| condition_of(spec, self.services.get(&spec.key())?, setup))
+            .collect()
     }
 }
 
-fn condition_of(spec: &ServiceSpec, state: &Service) -> Option<Condition> {
-    let Stage::Closed { is_handicap, has_known_clients } = state.stage else { return None };
+fn condition_of(spec: &ServiceSpec, state: &Service, setup: HostSetup) -> Option<Condition> {
+    let Stage::Closed { is_handicap, outcome, example } = state.stage else { return None };
     let service = &spec.name;
     let subject = Subject::service(service);
     let remedy = format!(
         "open {} for the clients, or add the service to forwarder.bypass_firewall",
         spec.firewall_port()
     );
-    if state.refused >= if has_known_clients { 1 } else { MORE_THAN_A_SCAN } {
-        let detail = format!(
-            "this host's firewall has refused every client of service {service} that came here; {remedy}"
-        );
+    if state.refused >= if outcome == Outcome::RefusedKnown { 1 } else { MORE_THAN_A_SCAN } {
+        let detail = match setup {
+            HostSetup::Complete => {
+                format!(
+                    "this host's firewall has refused every client of service {service} that came here; {remedy}"
+                )
+            }
+            HostSetup::Incomplete => format!(
+                "this member cannot ask its host's firewall, and has dropped every client of service {service} that came \
+                 here; remove the cause that the problem host_setup names"
+            ),
+        };
         let about = (Code::FirewallRefusesClients, subject);
         return Some(condition!(about, Severity::Warning, "firewall refuses all clients", detail, %service));
     }
+    if !is_handicap || setup == HostSetup::Incomplete {
+        return None;
+    }
+    let share = if outcome == Outcome::RefusedMany { "at least half" } else { "all" };
     let detail = format!(
-        "this host's firewall admits none of the clients that were tried for service {service}, so this member leaves \
-         the VIP to peers that do; {remedy}"
+        "this host's firewall refuses {share} of the clients that were tried for service {service}, such as {example}, so \
+         this member leaves the VIP to peers that admit them; {remedy}"
     );
     let about = (Code::FirewallClosed, subject);
-    is_handicap
-        .then(|| condition!(about, Severity::Warning, "firewall is closed for a service", detail, %service))
+    Some(condition!(about, Severity::Warning, "firewall is closed for a service", detail, %service))
 }
 
 /// Makes up clients for a service that has no known ones: one in each of its allowed prefixes, or else one in each of the
@@ -200,7 +244,7 @@ pub fn made_up_clients(service: &ServiceSpec, subnets: &[IpNet], taken: &BTreeSe
 mod tests {
     use phalanx_testkit::config::small;
 
-    use super::Outcome::{Admitted, RefusedKnown, RefusedMadeUp};
+    use super::Outcome::{Admitted, RefusedKnown, RefusedMadeUp, RefusedMany};
     use super::*;
 
     /// One service of a member, whose rounds are [`TEST_EVERY`] apart.
@@ -227,13 +271,13 @@ mod tests {
         fn round(&mut self, answers: Answers, outcome: Outcome) -> bool {
             self.now += TEST_EVERY;
             let due = self.tests.update(self.now, &[self.service.key()].into(), Some(|_| answers));
-            due.iter().for_each(|key| self.tests.handle_outcome(*key, outcome));
+            due.iter().for_each(|key| self.tests.handle_outcome(*key, outcome, Some(STRANGERS[0])));
             !due.is_empty()
         }
 
         /// Whether the member has a handicap, and its problem.
         fn state(&self) -> (bool, Option<Code>) {
-            let conditions = self.tests.conditions(std::slice::from_ref(&self.service));
+            let conditions = self.tests.conditions(std::slice::from_ref(&self.service), HostSetup::Complete);
             (self.tests.handicaps().count() == 1, conditions.first().map(|condition| condition.code))
         }
     }
@@ -249,6 +293,8 @@ mod tests {
             ("an open port", true, 0, Admitted, (false, None)),
             ("a port that was never opened", true, 0, RefusedKnown, (true, closed)),
             ("the failover to that member", true, 1, RefusedKnown, (true, critical)),
+            ("a port that only the LAN reaches", true, 1, RefusedMany, (true, closed)),
+            ("later bans of many clients", false, 1000, RefusedMany, (false, None)),
             ("a scan of an idle service", true, 3, RefusedMadeUp, (true, closed)),
             ("a lone member's upgrade", true, MORE_THAN_A_SCAN, RefusedMadeUp, (true, critical)),
             ("many scans of a service for the LAN", true, 1000, Admitted, (false, None)),
@@ -263,6 +309,20 @@ mod tests {
             member.round(refused(packets), outcome);
             assert_eq!(member.state(), expected, "{situation}");
         }
+    }
+
+    #[test]
+    fn most_known_clients_must_pass_but_only_one_made_up_client() {
+        for (admitted, refused, expected) in [
+            (0, 1, RefusedKnown),
+            (1, 15, RefusedMany),
+            (1, 1, RefusedMany),
+            (2, 1, Admitted),
+            (1, 0, Admitted),
+        ] {
+            assert_eq!(Outcome::of_known(admitted, refused), expected, "{admitted} and {refused}");
+        }
+        assert_eq!([0, 1].map(Outcome::of_made_up), [RefusedMadeUp, Admitted]);
     }
 
     #[test]

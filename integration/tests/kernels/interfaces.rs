@@ -6,11 +6,12 @@ use std::fs::File;
 use std::os::fd::AsFd as _;
 use std::process::Command;
 
+use phalanx_integration::nft;
 use phalanx_netlink::{Mac, Netlink, has_lro};
 
 use crate::network_fixture::{
-    Daemon, GuestSite, Host, MEMBER, MTU, NEIGHBOUR4, NEIGHBOUR6, VIP4, VIP6, cable, require_guest,
-    unchecked_service, within,
+    Daemon, GuestSite, Host, MEMBER, MTU, NEIGHBOUR4, NEIGHBOUR6, VIP4, VIP6, cable, unchecked_service,
+    within,
 };
 
 /// The member's interface, whatever its kind.
@@ -69,9 +70,23 @@ fn tc_gets_the_replies_of_its_own_server() {
 
 #[test]
 fn xdp_gets_the_replies_of_its_own_server() {
-    require_guest();
-    assert!(Command::new("modprobe").arg("tun").status().expect("modprobe").success());
     gets_own_replies("xdp");
+}
+
+#[test]
+fn firewall_admits_clients_by_every_port_of_an_alb_bond() {
+    let site = GuestSite::new();
+    bond(&site, UPLINK, "balance-alb", 2);
+    connect(&site);
+    let set_verdict = |verdict: &str| {
+        let chain = format!("type filter hook input priority 0; tcp dport 80 {verdict}");
+        nft(&site.member.netns, &format!("flush ruleset; table inet wall {{ chain input {{ {chain}; }}; }}"));
+    };
+    set_verdict("accept");
+    let member = site.start(&site.member, &config(&site, "rawsock"));
+    expect_every_port_to_forward(&site, &member, 2);
+    set_verdict("reject");
+    assert!(site.client.upload(VIP4, 1, 1).is_err(), "negative control");
 }
 
 /// A lone member holds all source addresses, so only the egress filter brings it its own server's replies. The strict

@@ -1,7 +1,7 @@
 //! Asks the firewall about clients that have sent nothing.
 //!
 //! ```text
-//!  made-up packet ─► egress of lo ─► ingress of each interface ─► firewall ─► trap ─► egress of lo ─► TUN device
+//!  made-up packet ─► egress of lo ─► ingress of an interface ─► firewall ─► trap ─► egress of lo ─► TUN device
 //! ```
 
 use std::collections::BTreeSet;
@@ -14,8 +14,10 @@ use etherparse::PacketBuilder;
 use phalanx_flow::key::TCP;
 use phalanx_flow::packet::{Link, parse};
 use phalanx_forwarder::ServiceKey;
-use phalanx_netlink::{Mac, MarkedSender, ProbeTrap, TrapRules};
+use phalanx_netlink::{Address, Lookup, Mac, MarkedSender, Netlink, ProbeTrap, TrapRules};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use crate::local_delivery::redirect::is_neighbour;
 
 /// The probes' source port. It is unprivileged, as rules may demand, and below every system's range of ephemeral ports,
 /// because a real client's packets from it would be trapped too.
@@ -42,8 +44,7 @@ pub struct Probe {
 /// Where probes enter the host, and where the admitted ones come out.
 pub(super) struct ProbeRoute {
     pub(super) table_name: String,
-    /// The MAC address of each interface, and the mark that leads a frame to its ingress.
-    pub(super) entrances: Vec<(Mac, u32)>,
+    pub(super) entrances: Vec<ProbeEntrance>,
     /// The bit of the mark that makes a packet local.
     pub(super) routing_mark: u32,
     /// The mark that leads a packet to `device`.
@@ -51,13 +52,22 @@ pub(super) struct ProbeRoute {
     pub(super) device: File,
 }
 
-/// Returns the probes that the firewall admits on any interface.
+/// One of the forwarder's interfaces.
+#[derive(Clone, Copy)]
+pub(super) struct ProbeEntrance {
+    pub(super) index: u32,
+    pub(super) mac: Mac,
+    /// The mark that leads a frame to its ingress.
+    pub(super) mark: u32,
+}
+
+/// Returns the probes that the firewall admits.
 pub(super) fn send(route: &ProbeRoute, probes: &[Probe]) -> anyhow::Result<BTreeSet<Probe>> {
     anyhow::ensure!(!route.entrances.is_empty(), "no interface is running");
     let rules = TrapRules {
         addresses: probes.iter().map(|probe| probe.service.address).collect(),
         source_port: SOURCE_PORT,
-        cleared_marks: route.entrances.iter().map(|(_, mark)| *mark).collect(),
+        cleared_marks: route.entrances.iter().map(|entrance| entrance.mark).collect(),
         routing_mark: route.routing_mark,
         mark: route.mark,
     };
@@ -66,13 +76,20 @@ pub(super) fn send(route: &ProbeRoute, probes: &[Probe]) -> anyhow::Result<BTree
     // Discard what an earlier call has left.
     receive(&route.device, &mut BTreeSet::new());
     let mut admitted = BTreeSet::new();
-    for (mac, mark) in &route.entrances {
-        for probes in probes.chunks(AT_ONCE) {
-            for frame in probes.iter().filter_map(|probe| frame(probe, *mac)) {
-                sender.send(*mark, [0; 10], &frame)?;
-            }
-            receive(&route.device, &mut admitted);
+    let mut netlink = Netlink::open()?;
+    let addresses = netlink.addresses()?;
+    let mut frames = Vec::new();
+    for probe in probes {
+        let route_back = || netlink.lookup(&Lookup::to(probe.client)).ok().map(|hop| hop.index);
+        for entrance in entrances_for(probe.service.address, &route.entrances, &addresses, route_back) {
+            frames.extend(frame(probe, entrance.mac).map(|frame| (entrance.mark, frame)));
         }
+    }
+    for frames in frames.chunks(AT_ONCE) {
+        for (mark, frame) in frames {
+            sender.send(*mark, [0; 10], frame)?;
+        }
+        receive(&route.device, &mut admitted);
     }
     let deadline = Instant::now() + PATIENCE;
     while !probes.iter().all(|probe| admitted.contains(probe))
@@ -83,6 +100,27 @@ pub(super) fn send(route: &ProbeRoute, probes: &[Probe]) -> anyhow::Result<BTree
         receive(&route.device, &mut admitted);
     }
     Ok(admitted)
+}
+
+/// Returns where a client of `vip` arrives: on the VIP's subnet, or else on the interface of the `route_back` to it, or else
+/// anywhere. A firewall may trust another interface, such as that to the backends.
+fn entrances_for(
+    vip: IpAddr,
+    all: &[ProbeEntrance],
+    addresses: &[Address],
+    route_back: impl FnOnce() -> Option<u32>,
+) -> Vec<ProbeEntrance> {
+    let is_on_subnet = |entrance: &ProbeEntrance| {
+        addresses.iter().any(|own| own.index == entrance.index && is_neighbour(own, vip))
+    };
+    let on_subnet: Vec<ProbeEntrance> = all.iter().copied().filter(is_on_subnet).collect();
+    if !on_subnet.is_empty() {
+        return on_subnet;
+    }
+    let index = route_back();
+    all.iter()
+        .find(|entrance| Some(entrance.index) == index)
+        .map_or_else(|| all.to_vec(), |entrance| vec![*entrance])
 }
 
 fn frame(Probe { service, client }: &Probe, to: Mac) -> Option<Vec<u8>> {

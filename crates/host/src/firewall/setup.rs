@@ -14,11 +14,11 @@ use phalanx_forwarder::firewall::{MAX_INTERFACES, Marks};
 use phalanx_forwarder::{Forwarder, ServiceSettings};
 use phalanx_netlink::{
     Address, DetourRules, Entrance, Family, HiddenRoutes, InputDetour, KERNEL, LOCAL_TABLE, LOOPBACK, Link,
-    Netlink, NextHop, Ports, Route, RouteKind, Tun,
+    Netlink, NextHop, Ports, Route, RouteKind, Tun, bond_port_macs,
 };
 
 use super::OWN_TABLES;
-use super::probe::ProbeRoute;
+use super::probe::{ProbeEntrance, ProbeRoute};
 use super::return_path::{Asker, ReturnPath};
 use crate::local_delivery::enable_ipv6;
 use crate::local_delivery::interface_settings::InterfaceSettings;
@@ -176,7 +176,11 @@ impl Setup {
                     && !self.interfaces.contains(&vlan.name)
             });
             let mark = self.marks.admitted(*position);
-            let entrance = |link: &Link| Some(Entrance { index: link.index, mac: link.mac?, mark });
+            let entrance = |link: &Link| {
+                // A `balance-alb` bond gives each neighbour the address of one of its ports.
+                let macs = [vec![link.mac?], bond_port_macs(links, link.index)].concat();
+                Some(Entrance { index: link.index, macs, mark })
+            };
             entrances.extend([link].into_iter().chain(vlans).filter_map(entrance));
         }
         let vips = needs.vips();
@@ -254,8 +258,9 @@ impl Setup {
     /// What a probe needs, if the host is set up.
     pub(super) fn probe_route(&self) -> Option<ProbeRoute> {
         let entrances = self.links.iter().filter(|(_, link)| link.running);
-        let entrances =
-            entrances.filter_map(|(position, link)| Some((link.mac?, self.marks.injected(*position))));
+        let entrances = entrances.filter_map(|(position, link)| {
+            Some(ProbeEntrance { index: link.index, mac: link.mac?, mark: self.marks.injected(*position) })
+        });
         Some(ProbeRoute {
             table_name: format!("{}-probe", self.table_name),
             entrances: entrances.collect(),

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use phalanx_advertise::ClosedVips;
 use phalanx_config::ServiceSpec;
-use phalanx_flow::{MemberId, Record};
+use phalanx_flow::key::TCP;
+use phalanx_flow::{FlowState, MemberId, Record};
 use phalanx_forwarder::{Forwarder, ScanCursor, ServiceKey};
 use phalanx_host::firewall::{Firewall, Probe};
 use phalanx_membership::Release;
@@ -19,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::peer_rpc::{self, Limits};
 use super::peers::Peers;
-use super::policy::firewall::{FirewallTests, MAX_CLIENTS, Outcome, made_up_clients};
+use super::policy::firewall::{FirewallTests, HostSetup, MAX_CLIENTS, Outcome, made_up_clients};
 use super::state_snapshot::{DaemonState, Status};
 
 /// The interval at which the task looks for work, and the shorter one while a starting member waits for its first test.
@@ -31,6 +32,9 @@ const PEER_LIMITS: Limits = Limits { timeout: Duration::from_millis(500), ..Limi
 
 /// The most slices of the flow table that one search for clients reads. Each has a few thousand records.
 const MAX_SLICES: usize = 64;
+
+/// Some clients that the cluster has served, for each service.
+type KnownClients = BTreeMap<ServiceKey, BTreeSet<Probe>>;
 
 /// What a member tells its peers about its firewall. This is a wire format.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -51,25 +55,33 @@ pub(super) struct FirewallTester {
 impl FirewallTester {
     /// Starts the task. If the host has a filter, the member advertises nothing until the first test has ended.
     pub(super) fn spawn(self) {
-        self.shared.advertiser.set_awaits_firewall_test(self.shared.firewall.is_asked());
+        // A new member has no service yet, if it gets them from its peers.
+        self.shared.advertiser.set_awaits_firewall_test(self.shared.firewall.is_obeyed());
         tokio::spawn(async move {
             // Only a member that has joined has its peers' records.
-            while self.shared.firewall.is_asked() && !self.shared.readiness.current().obstacles.is_empty() {
+            while self.shared.firewall.is_obeyed() && !self.shared.readiness.current().obstacles.is_empty() {
                 tokio::time::sleep(START_POLL).await;
             }
             let reporter = self.shared.problems.reporter();
             let mut tests = FirewallTests::default();
+            let mut known = KnownClients::new();
             loop {
-                self.round(&mut tests).await;
+                self.round(&mut tests, &mut known).await;
                 self.shared.advertiser.set_awaits_firewall_test(false);
-                reporter.report(Instant::now(), tests.conditions(&self.shared.status.load().services));
+                let setup = if self.shared.firewall.is_incomplete() {
+                    HostSetup::Incomplete
+                } else {
+                    HostSetup::Complete
+                };
+                reporter.report(Instant::now(), tests.conditions(&self.shared.status.load().services, setup));
                 phalanx_status::next_tick(ROUND_EVERY).await;
             }
         });
     }
 
-    async fn round(&self, tests: &mut FirewallTests) {
+    async fn round(&self, tests: &mut FirewallTests, known: &mut KnownClients) {
         let services = self.shared.firewall.services();
+        known.retain(|service, _| services.contains(service));
         let cluster = Arc::clone(&self.shared.status.load().cluster);
         let answers = |service| {
             // A firewall may well admit the members and nobody else.
@@ -84,9 +96,12 @@ impl FirewallTester {
             let reports = self.ask_peers().await;
             let (firewall, forwarder) = (self.shared.firewall.clone(), Arc::clone(&self.forwarder));
             let status = self.shared.status.load_full();
-            let run = move || test(&firewall, &*forwarder, &status, &due, &reports);
-            for (service, outcome) in tokio::task::spawn_blocking(run).await.unwrap_or_default() {
-                tests.handle_outcome(service, outcome);
+            let mut clients = std::mem::take(known);
+            let run = move || (test(&firewall, &*forwarder, &status, &due, &reports, &mut clients), clients);
+            let outcomes;
+            (outcomes, *known) = tokio::task::spawn_blocking(run).await.unwrap_or_default();
+            for (service, outcome, refused) in outcomes {
+                tests.handle_outcome(service, outcome, refused);
             }
         }
         let closed: BTreeSet<IpAddr> = if self.shared.firewall.is_incomplete() {
@@ -142,44 +157,55 @@ impl Neighbourhood {
     }
 }
 
-/// Tests the `due` services. One that cannot be tested has no outcome.
+/// Tests the `due` services, and returns each outcome with a refused client. One that cannot be tested has no outcome.
 fn test(
     firewall: &Firewall,
     forwarder: &dyn Forwarder,
     status: &Status,
     due: &[ServiceKey],
     reports: &BTreeMap<MemberId, FirewallReport>,
-) -> Vec<(ServiceKey, Outcome)> {
+    known: &mut KnownClients,
+) -> Vec<(ServiceKey, Outcome, Option<IpAddr>)> {
     let neighbourhood = Neighbourhood::read(status);
     let taken = &neighbourhood.taken;
     let services: Vec<&ServiceSpec> =
         status.services.iter().filter(|service| due.contains(&service.key())).collect();
-    let mut known = recorded_clients(forwarder, &services, taken);
+    let mut recent = recorded_clients(forwarder, &services, taken);
     for (service, client) in reports.values().flat_map(|report| &report.admitted) {
         if service.port != 0 && !taken.contains(client) {
-            known.entry(*service).or_default().insert(Probe { service: *service, client: *client });
+            recent.entry(*service).or_default().insert(Probe { service: *service, client: *client });
         }
     }
+    // A service without recent clients keeps its earlier ones, because a made-up client may pass where they do not.
+    known.extend(recent);
     let trial = |spec: &&ServiceSpec| {
         let service = spec.key();
-        if let Some(probes) = known.get(&service) {
-            return Some((service, probes.clone(), Outcome::RefusedKnown));
-        }
-        let clients = neighbourhood.made_up_clients(spec).into_iter();
-        let probes: BTreeSet<Probe> = clients.map(|client| Probe { service, client }).collect();
-        (!probes.is_empty()).then_some((service, probes, Outcome::RefusedMadeUp))
+        let made_up = || {
+            neighbourhood.made_up_clients(spec).into_iter().map(|client| Probe { service, client }).collect()
+        };
+        let probes: BTreeSet<Probe> = known.get(&service).cloned().unwrap_or_else(made_up);
+        (!probes.is_empty()).then_some((service, probes))
     };
-    let trials: Vec<(ServiceKey, BTreeSet<Probe>, Outcome)> = services.iter().filter_map(trial).collect();
-    let probes: Vec<Probe> = trials.iter().flat_map(|(_, probes, _)| probes).copied().collect();
+    let trials: Vec<(ServiceKey, BTreeSet<Probe>)> = services.iter().filter_map(trial).collect();
+    let probes: Vec<Probe> = trials.iter().flat_map(|(_, probes)| probes).copied().collect();
     let admitted = match firewall.probe(&probes) {
         Ok(admitted) => admitted,
+        // Real clients fail too.
+        Err(_) if firewall.is_incomplete() => BTreeSet::new(),
         Err(error) => {
             tracing::debug!(error = format!("{error:#}"), "cannot test the host's firewall");
             return Vec::new();
         }
     };
-    let outcome = |(service, probes, refusal): (_, BTreeSet<Probe>, _)| {
-        (service, if probes.is_disjoint(&admitted) { refusal } else { Outcome::Admitted })
+    let outcome = |(service, probes): (ServiceKey, BTreeSet<Probe>)| {
+        let refused = &probes - &admitted;
+        let passed = probes.len() - refused.len();
+        let outcome = if known.contains_key(&service) {
+            Outcome::of_known(passed, refused.len())
+        } else {
+            Outcome::of_made_up(passed)
+        };
+        (service, outcome, refused.first().map(|probe| probe.client))
     };
     trials.into_iter().map(outcome).collect()
 }
@@ -189,13 +215,17 @@ fn recorded_clients(
     forwarder: &dyn Forwarder,
     services: &[&ServiceSpec],
     taken: &BTreeSet<IpAddr>,
-) -> BTreeMap<ServiceKey, BTreeSet<Probe>> {
+) -> KnownClients {
     let mut by_vip: BTreeMap<(IpAddr, u8), Vec<&ServiceSpec>> = BTreeMap::new();
     for service in services {
         by_vip.entry((service.address, service.key().protocol)).or_default().push(service);
     }
-    let mut found: BTreeMap<ServiceKey, BTreeSet<Probe>> = BTreeMap::new();
-    let mut visit = |Record { key, .. }: &Record| {
+    let mut found = KnownClients::new();
+    let mut visit = |Record { key, state, .. }: &Record| {
+        // The sources of a SYN flood would outnumber the clients.
+        if key.protocol == TCP && *state == FlowState::HalfOpen {
+            return;
+        }
         let (client, port) = (key.source_address(), u16::from_be_bytes(key.destination_port));
         let candidates = by_vip.get(&(key.destination_address(), key.protocol)).into_iter().flatten();
         let service =

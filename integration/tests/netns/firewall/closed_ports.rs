@@ -1,5 +1,6 @@
 //! A firewall that has never opened a service's port.
 
+use std::path::Path;
 use std::process::Command;
 
 use phalanx_integration::{output, text};
@@ -9,6 +10,83 @@ use super::*;
 fn holders(site: &Site) -> Vec<serde_json::Value> {
     let services = site.ask(1, "/v1/services");
     services["vips"].as_array().into_iter().flatten().map(|vip| vip["answered_by"].clone()).collect()
+}
+
+/// The rules of a host that trusts its LAN, and has never opened the service's port.
+fn lan_rules() -> String {
+    format!("{BASICS}; ip saddr {} accept; ip6 saddr {} accept", Family::V4.subnet(1), Family::V6.subnet(1))
+}
+
+/// Connects to both VIPs, and closes the connections at once.
+#[track_caller]
+fn assert_served(site: &Site) {
+    for vip in FAMILIES.map(Family::vip) {
+        assert_eq!(site.try_address(Client::Known, Request::Connection, vip), Answer::Served, "{vip}");
+    }
+}
+
+/// Waits under short connections until member `closed` has left the VIPs to its peer.
+#[track_caller]
+fn until_handicapped(site: &Site, closed: u32) {
+    until("the closed port is reported", || {
+        assert_served(site);
+        site.problem_codes().contains("firewall_closed")
+    });
+    until("the peer has the VIPs", || holders(site) == [3 - closed; 2]);
+    assert_served(site);
+}
+
+/// Upgrades a pair from the program `previous`. The members' firewalls admit a monitor on their LAN, but not the real client.
+pub(crate) fn upgrade_behind_a_rule_for_the_lan(previous: &Path) {
+    let mut site = Site::new(2);
+    let monitor = site.network.add_host(50);
+    for id in site.ids() {
+        site.member_mut(id).set_program(previous);
+        // The monitor uses only TCP, so a closed UDP port would give the handicap by itself.
+        set_rules(site.host(id), &format!("{}; udp dport {PORT} accept", lan_rules()));
+    }
+    site.start();
+    let _monitoring = FAMILIES.map(|family| monitor.connect((family.vip(), PORT).into(), PATIENCE).unwrap());
+    for id in site.ids() {
+        site.stop(id);
+        site.until_served(Client::Known);
+        site.member_mut(id).set_program(&program());
+        site.spawn(id);
+        until_handicapped(&site, id);
+        assert_eq!(site.ask(3 - id, "/healthz")["safe_to_lose"], false);
+        set_rules(site.host(id), &format!("{BASICS}; th dport {PORT} accept"));
+        site.until_settled();
+        until("the problem has ended", || !site.problem_codes().contains("firewall_closed"));
+    }
+}
+
+#[test]
+fn new_member_that_trusts_its_lan_and_its_second_nic_never_takes_the_vips() {
+    let mut site = Site::new(2);
+    for id in site.ids() {
+        ip(site.host(id), "link set eth1 up");
+        site.host(id).sysctl(&[("net/ipv4/conf/all/rp_filter", "2")]).unwrap();
+        site.configure_with(id, "interfaces = [\"eth0\", \"eth1\"]", "");
+        site.spawn(id);
+    }
+    site.until_settled();
+    let path = site.directory.path().join("services.toml");
+    std::fs::write(&path, services()).unwrap();
+    site.run_ok(1, &["apply", &path.display().to_string()]);
+    site.until_served(Client::Known);
+
+    // The member that the election prefers returns without its services.
+    let new = if holders(&site)[0] == 1 { 1 } else { 2 };
+    site.stop(new);
+    std::fs::remove_dir_all(site.member(new).state_dir()).unwrap();
+    set_rules(site.host(new), &format!("{}; iifname eth1 accept", lan_rules()));
+    site.until_served(Client::Known);
+    let earlier = site.log(new).len();
+    site.spawn(new);
+    until_handicapped(&site, new);
+    let log = site.log(new);
+    assert!(log[..earlier].contains("VIP advertised"), "negative control");
+    assert!(!log[earlier..].contains("VIP advertised"), "{}", &log[earlier..]);
 }
 
 #[test]
@@ -21,17 +99,10 @@ fn member_leaves_the_vips_to_its_peer_until_the_port_is_open() {
     let _connections =
         FAMILIES.map(|family| site.network.client.connect((family.vip(), PORT).into(), PATIENCE).unwrap());
     site.stop(closed);
-    let lan = format!("ip saddr {} accept; ip6 saddr {} accept", Family::V4.subnet(1), Family::V6.subnet(1));
-    set_rules(site.host(closed), &format!("{BASICS}; {lan}"));
+    set_rules(site.host(closed), &lan_rules());
     site.until_served(Client::Known);
     site.spawn(closed);
-    until("the closed port is reported", || {
-        for vip in FAMILIES.map(Family::vip) {
-            assert_eq!(site.try_address(Client::Known, Request::Connection, vip), Answer::Served);
-        }
-        site.problem_codes().contains("firewall_closed")
-    });
-    until("the peer has the VIPs", || holders(&site) == [open, open]);
+    until_handicapped(&site, closed);
     assert_eq!(site.ask(closed, "/healthz")["ready"], true);
     assert_eq!(site.ask(open, "/healthz")["safe_to_lose"], false);
 

@@ -86,36 +86,45 @@ fn ufw() {
 
 #[test]
 fn firewalld() {
-    // Its `IPv6_rpfilter` stays on for the clients, and drops the DSR replies to the host's own programs.
-    compare_with_a_plain_server(&[Family::V4], |host, directory| {
-        let root = std::env::var("PHALANX_FIREWALLD")
-            .expect("the directory into which firewalld's packages are unpacked");
-        let [v4, v6] = FAMILIES.map(Family::client);
-        let zone = format!(
-            "<zone><source address=\"{v4}\"/><source address=\"{v6}\"/><port port=\"{PORT}\" protocol=\"tcp\"/>\
+    // Its `IPv6_rpfilter` drops the DSR replies to a lone member's own programs.
+    compare_with_a_plain_server(&[Family::V4], |host, directory| start_firewalld(host, directory, "yes"));
+}
+
+#[test]
+fn firewalld_without_its_reverse_path_filter() {
+    compare_with_a_plain_server(&FAMILIES, |host, directory| start_firewalld(host, directory, "no"));
+}
+
+/// Starts firewalld and its bus. `rpfilter` is the value of `IPv6_rpfilter`, whose default is `yes`.
+fn start_firewalld(host: &Netns, directory: &Path, rpfilter: &str) -> [KillOnDrop; 2] {
+    let root = std::env::var("PHALANX_FIREWALLD")
+        .expect("the directory into which firewalld's packages are unpacked");
+    let [v4, v6] = FAMILIES.map(Family::client);
+    let zone = format!(
+        "<zone><source address=\"{v4}\"/><source address=\"{v6}\"/><port port=\"{PORT}\" protocol=\"tcp\"/>\
              <port port=\"{PORT}\" protocol=\"udp\"/></zone>"
-        );
-        std::fs::create_dir(directory.join("zones")).unwrap();
-        std::fs::write(directory.join("zones/clients.xml"), zone).unwrap();
-        std::fs::copy(format!("{root}/etc/firewalld/firewalld.conf"), directory.join("firewalld.conf"))
-            .unwrap();
-        let spawn = |command: &mut Command| KillOnDrop(host.spawn(command.stdout(Stdio::null())).unwrap());
-        let address = format!("unix:path={}", directory.join("bus").display());
-        let bus = spawn(Command::new("dbus-daemon").args(["--session", "--address", &address]));
-        until("the bus runs", || directory.join("bus").exists());
-        let libraries = format!("{root}/usr/lib/{}-linux-gnu", std::env::consts::ARCH);
-        let mut daemon = Command::new("unshare");
-        daemon
-            .args(["--mount", "sh", "-c", "mount -t tmpfs tmpfs /run && exec /usr/bin/python3 \"$@\"", "sh"])
-            .arg(format!("{root}/usr/sbin/firewalld"))
-            .args(["--nofork", "--nopid", "--log-target", "console", "--default-config"])
-            .arg(format!("{root}/usr/lib/firewalld"))
-            .arg("--system-config")
-            .arg(directory)
-            .env("DBUS_SYSTEM_BUS_ADDRESS", &address)
-            .env("PYTHONPATH", format!("{root}/usr/lib/python3/dist-packages"))
-            .env("GI_TYPELIB_PATH", format!("{libraries}/girepository-1.0"))
-            .env("LD_LIBRARY_PATH", libraries);
-        [spawn(&mut daemon), bus]
-    });
+    );
+    std::fs::create_dir(directory.join("zones")).unwrap();
+    std::fs::write(directory.join("zones/clients.xml"), zone).unwrap();
+    let defaults = std::fs::read_to_string(format!("{root}/etc/firewalld/firewalld.conf")).unwrap();
+    let settings = defaults.replace("IPv6_rpfilter=yes", &format!("IPv6_rpfilter={rpfilter}"));
+    std::fs::write(directory.join("firewalld.conf"), settings).unwrap();
+    let spawn = |command: &mut Command| KillOnDrop(host.spawn(command.stdout(Stdio::null())).unwrap());
+    let address = format!("unix:path={}", directory.join("bus").display());
+    let bus = spawn(Command::new("dbus-daemon").args(["--session", "--address", &address]));
+    until("the bus runs", || directory.join("bus").exists());
+    let libraries = format!("{root}/usr/lib/{}-linux-gnu", std::env::consts::ARCH);
+    let mut daemon = Command::new("unshare");
+    daemon
+        .args(["--mount", "sh", "-c", "mount -t tmpfs tmpfs /run && exec /usr/bin/python3 \"$@\"", "sh"])
+        .arg(format!("{root}/usr/sbin/firewalld"))
+        .args(["--nofork", "--nopid", "--log-target", "console", "--default-config"])
+        .arg(format!("{root}/usr/lib/firewalld"))
+        .arg("--system-config")
+        .arg(directory)
+        .env("DBUS_SYSTEM_BUS_ADDRESS", &address)
+        .env("PYTHONPATH", format!("{root}/usr/lib/python3/dist-packages"))
+        .env("GI_TYPELIB_PATH", format!("{libraries}/girepository-1.0"))
+        .env("LD_LIBRARY_PATH", libraries);
+    [spawn(&mut daemon), bus]
 }

@@ -1,9 +1,11 @@
 //! What the asking does to the host, and what it leaves behind.
 
+use std::fs::Permissions;
 use std::net::Ipv6Addr;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
 use std::process::Command;
 
-use phalanx_integration::KillOnDrop;
 use phalanx_integration::stdout_of;
 
 use super::*;
@@ -85,42 +87,64 @@ fn removed_parts_are_repaired_and_let_nobody_in() {
 }
 
 #[test]
-fn restarts_of_systemd_networkd_remove_nothing() {
+fn second_rule_for_the_local_table_makes_no_vip_local() {
     let mut site = Site::new(1);
     set_rules(site.host(1), &rules_for(Client::Stranger, "drop"));
     site.start();
-    let directory = tempfile::tempdir().unwrap();
-    let etc = directory.path();
-    std::fs::create_dir_all(etc.join("systemd/network")).unwrap();
-    let mut file = "[Match]\nName=eth0\n[Network]\nIPv6AcceptRA=no\n".to_owned();
-    for (family, prefix) in FAMILIES.into_iter().zip([24, 64]) {
-        file += &format!("Address={}/{prefix}\nGateway={}\n", family.member(1), family.router());
+    let is_local =
+        |site: &Site| ip(site.host(1), &format!("route get {}", Family::V4.vip())).starts_with("local");
+    // As for a routed VIP, no route to the hairpin comes before the new rules.
+    ip(site.host(1), "route flush table 20561");
+    for priority in [32765, 0] {
+        site.member_mut(1).pause().unwrap();
+        ip(site.host(1), &format!("rule add priority {priority} lookup local"));
+        assert!(is_local(&site), "negative control");
+        site.member_mut(1).resume().unwrap();
+        until("the VIP is hidden again", || !is_local(&site));
+        site.until_served(Client::Known);
     }
-    std::fs::write(etc.join("systemd/network/eth0.network"), file).unwrap();
-    // The daemon gets a bus, /etc and /run of its own. A read-only /sys tells it not to wait for udev.
-    let script = "cp /etc/passwd /etc/group /etc/nsswitch.conf /etc/machine-id \"$0\" && chmod 755 \"$0\" && \
-                  mount --bind \"$0\" /etc && mount -t tmpfs tmpfs /run && mount -t sysfs sysfs /sys && \
-                  mount -o remount,bind,ro /sys && mkdir /run/dbus /run/systemd && dbus-daemon --system --nopidfile && \
-                  { /lib/systemd/systemd-networkd & \
-                  while sleep 0.5; ip rule | grep -q 'lookup 7'; do networkctl reconfigure eth0; done; wait; }";
-    // The member must not repair what this test looks for.
-    site.member_mut(1).pause().unwrap();
-    let rules = || ip(site.host(1), "-4 rule") + &ip(site.host(1), "-6 rule");
-    let before = rules();
-    ip(site.host(1), "address flush dev eth0 scope global");
-    for _ in 0..2 {
-        ip(site.host(1), "rule add priority 100 to 192.0.2.0/24 lookup 7");
-        let mut command = Command::new("unshare");
-        command.args(["--mount", "--uts", "--pid", "--kill-child", "sh", "-c", script]).arg(etc);
-        let _networkd = KillOnDrop(site.host(1).spawn(&mut command).unwrap());
-        until("systemd-networkd has removed the foreign rule", || !rules().contains("lookup 7"));
-        until("the host is reachable", || {
-            site.answers(Client::Known, |family| family.member(1)) == [Answer::Served; 4]
-        });
-        assert_eq!(rules(), before);
-        assert!(ip(site.host(1), "route show table local").contains("dev phx-fw0"));
-    }
-    site.member_mut(1).resume().unwrap();
-    site.until_served(Client::Known);
-    site.until_shut_out(Client::Stranger);
+    site.stop(1);
+    let rules = ip(site.host(1), "-4 rule");
+    assert_eq!(
+        rules.lines().filter(|rule| rule.trim_end().ends_with("all lookup local")).count(),
+        3,
+        "{rules}"
+    );
+}
+
+#[test]
+fn table_that_is_named_after_the_program_is_a_firewall() {
+    let mut site = Site::new(1);
+    let chain = format!("type filter hook input priority 0; {}", rules_for(Client::Stranger, "drop"));
+    nft(site.host(1), &format!("table inet phalanx {{ chain input {{ {chain}; }}; }}"));
+    site.start();
+    assert_eq!(site.answers(Client::Stranger, Family::vip), [Answer::Silence; 4]);
+}
+
+#[test]
+fn missing_tun_device_is_reported_by_check_and_is_critical_once_clients_fail() {
+    let mut site = Site::new(1);
+    // As in a container that was not given the device.
+    let without_tun = site.directory.path().join("without-tun");
+    let script = format!(
+        "#!/bin/sh\nexec unshare --mount sh -c 'mount -t tmpfs tmpfs /dev/net && exec \"$0\" \"$@\"' {} \"$@\"\n",
+        program().display()
+    );
+    std::fs::write(&without_tun, script).unwrap();
+    std::fs::set_permissions(&without_tun, Permissions::from_mode(0o755)).unwrap();
+    let check = |program: &Path| {
+        stdout_of(site.host(1), Command::new(program).args(["check", "--config"]).arg(site.config_path(1)))
+    };
+    assert!(check(&without_tun).contains("note: /dev/net/tun"), "{}", check(&without_tun));
+    set_rules(site.host(1), &rules_for(Client::Stranger, "drop"));
+    assert!(check(&without_tun).contains("warning: /dev/net/tun"), "{}", check(&without_tun));
+    assert!(!check(&program()).contains("/dev/net/tun"), "negative control");
+
+    site.member_mut(1).set_program(&without_tun);
+    site.spawn(1);
+    until("the refusals are critical", || {
+        assert!(!site.answers(Client::Known, Family::vip).contains(&Answer::Served));
+        site.problem_codes().contains("firewall_refuses_clients")
+    });
+    assert!(site.problem_codes().contains("host_setup"));
 }

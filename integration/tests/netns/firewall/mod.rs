@@ -1,9 +1,10 @@
 //! The members' firewalls apply to the VIPs. Each VIP has a TCP and a UDP service with DSR, and each member's host has
 //! plain servers on the same ports of its own addresses. The client's host has an address to admit, and a stranger's.
 
-mod closed_ports;
+pub(crate) mod closed_ports;
 mod firewalls;
 mod host;
+mod network_managers;
 mod rules;
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -116,20 +117,19 @@ impl Site {
 
     /// Writes the file of member `id`, with these further lines of `[forwarder]`.
     fn configure(&self, id: u32, lines: &str) {
+        self.configure_with(id, lines, &services());
+    }
+
+    fn configure_with(&self, id: u32, lines: &str, services: &str) {
         let seeds: Vec<String> = self.ids().map(|id| format!("{id}@{}", Family::V4.member(id))).collect();
-        let mut text = format!(
+        let text = format!(
             "[member]\nname = \"lb{id}\"\nseeds = {seeds:?}\nanswer_arp = true\n\
              [cluster]\nname = \"walled\"\nkey_file = \"cluster.key\"\nhash_seed = \"{HASH_SEED}\"\n\
-             [forwarder]\nkind = \"{}\"\nmax_flows = 16384\npin_dir = \"{}\"\n{lines}\n[admin]\nlisten = \"{}\"\n",
+             [forwarder]\nkind = \"{}\"\nmax_flows = 16384\npin_dir = \"{}\"\n{lines}\n[admin]\nlisten = \"{}\"\n{services}",
             forwarder().as_str(),
             self.directory.pin_dir(id).display(),
             metrics::ADMIN,
         );
-        for family in FAMILIES {
-            for protocol in ["tcp", "udp"] {
-                text += &service(&format!("{protocol}-{family:?}"), family, protocol, PORT);
-            }
-        }
         let member = self.member(id);
         member.configure(&member.with_state_dir(&member.with_socket(&text))).unwrap();
     }
@@ -179,6 +179,13 @@ impl Site {
             !self.answers(client, Family::vip).contains(&Answer::Served)
         });
     }
+}
+
+fn services() -> String {
+    let of_family = |family| {
+        ["tcp", "udp"].map(|protocol| service(&format!("{protocol}-{family:?}"), family, protocol, PORT))
+    };
+    FAMILIES.map(of_family).as_flattened().concat()
 }
 
 fn service(name: &str, family: Family, protocol: &str, port: u16) -> String {

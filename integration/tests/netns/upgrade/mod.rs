@@ -3,6 +3,7 @@
 mod cluster;
 mod commands;
 mod databases;
+mod firewall;
 mod pinned;
 mod rolling;
 mod under_load;

@@ -109,6 +109,15 @@ impl CheckFailure {
         }
     }
 
+    /// Returns true if the server has answered the request, and the answer is not the expected one.
+    pub(super) fn is_denial(&self) -> bool {
+        match self {
+            Self::Status { .. } | Self::Content(_) | Self::Incomplete(_) => true,
+            Self::MaybeFirewall(bad, _) => bad.is_denial(),
+            _ => false,
+        }
+    }
+
     /// Returns true if the backend replied and the reply failed the check.
     pub(super) fn is_negative_reply(&self) -> bool {
         match self {

@@ -135,6 +135,7 @@ impl<N: Network> Task<N> {
             next_hop_waits.by_ref().for_each(drop);
             let outcome = match &result {
                 Ok(()) => Outcome::Passed,
+                Err(failure) if failure.is_denial() => Outcome::Denied,
                 Err(failure) if failure.is_negative_reply() => Outcome::Rejected,
                 Err(CheckFailure::Local(_)) => Outcome::NotRun,
                 Err(_) if lacked_route || lacks_route() => Outcome::NotRun,

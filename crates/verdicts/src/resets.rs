@@ -16,6 +16,7 @@ use phalanx_flow::{BackendId, MemberId};
 use phalanx_forwarder::BackendKey;
 
 use self::eviction::{Evidence, Ground, ids_of, overdue};
+use crate::selection::primaries::superseded;
 use crate::votes::PATIENCE;
 use crate::{ServiceBackend, Verdicts};
 
@@ -26,6 +27,8 @@ pub(crate) struct Resets {
     evictable: Vec<Vec<(BackendId, Ground)>>,
     /// Those of the TCP services.
     candidates: BTreeMap<ServiceBackend, Candidate>,
+    /// The superseded primaries that the log has reported.
+    superseded: BTreeSet<ServiceBackend>,
     /// The failed members whose machines are dead.
     pub(crate) dead_machines: BTreeSet<MemberId>,
 }
@@ -148,6 +151,7 @@ impl Verdicts {
     ) -> FailedBackends {
         let mut evicted = overdue(now, service, overrides);
         evicted.extend(self.writers.removed(service).iter().flat_map(|backend| ids_of(service, *backend)));
+        evicted.extend(self.superseded_primaries(service));
         let mut unprobed = Vec::new();
         for &(id, ground) in evictable {
             let candidate = self.resets.candidates.get(&(service.key(), BackendKey::of(&id)));
@@ -173,6 +177,28 @@ impl Verdicts {
         };
         let unreachable = unhealthy.iter().filter(is_silent).copied().collect();
         FailedBackends { unhealthy, evicted, unprobed, unpinned: Vec::new(), drained, unreachable }
+    }
+
+    /// Returns the servers that lose their connections because another has been promoted beside them.
+    fn superseded_primaries(&self, service: &ServiceSpec) -> Vec<BackendId> {
+        if !service.single_primary || !service.enforces_one_writer() || self.doubt.is_in_doubt() {
+            return Vec::new();
+        }
+        superseded(service, self.health(), &self.checks)
+    }
+
+    /// Logs the servers that a promotion has superseded since the last call.
+    pub(crate) fn log_superseded(&mut self, names: &Overrides) {
+        let mut found = BTreeSet::new();
+        for service in self.services.served.iter() {
+            let servers = self.superseded_primaries(service);
+            found.extend(servers.iter().map(|id| (service.key(), BackendKey::of(id))));
+        }
+        for (key, address) in found.difference(&self.resets.superseded) {
+            let service = names.service_name(*key);
+            tracing::info!(service, backend = %address, "another server was promoted beside this primary; resetting its connections");
+        }
+        self.resets.superseded = found;
     }
 
     pub(crate) fn evidence<'a>(&'a self, now: Instant, overrides: &'a Overrides) -> Evidence<'a> {

@@ -275,6 +275,7 @@ impl Verdicts {
         self.find_evictable(now, context.overrides.overrides());
         // The result below includes any new agreement, so this needs no further selection.
         self.count_votes(context);
+        self.log_superseded(context.overrides.overrides());
         self.failed_backends(now, context.overrides.overrides())
     }
 
@@ -362,8 +363,12 @@ impl Verdicts {
         self.isolation = fitness.isolation;
         let was_cut_off = self.doubt == Doubt::CutOff;
         self.set_doubt(self.doubt.next(context.now, fitness.isolation == Isolation::CutOff));
-        if was_cut_off && self.doubt != Doubt::CutOff {
+        let is_cut_off = self.doubt == Doubt::CutOff;
+        if was_cut_off && !is_cut_off {
             self.restart_checks(context);
+        } else if is_cut_off && !was_cut_off {
+            // The peers may replace the writer, and a client can reach this member again before any of them does.
+            self.forget_writers(context.now);
         }
         // A peer reaches a backend, and the member steps aside once its own next checks have failed too.
         for service in fitness.awaited_checks() {
@@ -606,12 +611,17 @@ impl Verdicts {
     /// Renews all that a member has missed while it was cut off or paused: its checks' results, and its peers' overrides.
     fn restart_checks(&mut self, context: &mut Context<'_>) {
         self.checks.doubt();
-        let unagreed = self.writers.forget_agreements(context.now);
-        self.withhold(unagreed);
-        self.votes.handle_return(context.now);
+        self.forget_writers(context.now);
         self.outputs.push_back(Output::RestartChecks);
         context.overrides.share();
         self.review(context);
+    }
+
+    /// Uses no service's writer until the members have agreed on it again.
+    fn forget_writers(&mut self, now: Instant) {
+        self.votes.require_new_votes(now);
+        let unagreed = self.writers.forget_agreements(now);
+        self.withhold(unagreed);
     }
 
     /// Keeps new connections from all backends of these services, until the next selection is in force.

@@ -165,8 +165,8 @@ impl Votes {
         }
     }
 
-    /// Suspends all agreements until each peer has voted again, because this member has missed their withdrawals.
-    pub(crate) fn handle_return(&mut self, now: Instant) {
+    /// Suspends all agreements until each peer has voted again, because this member may miss their withdrawals.
+    pub(crate) fn require_new_votes(&mut self, now: Instant) {
         self.voters.values_mut().for_each(|voter| voter.since = now);
     }
 

@@ -6,7 +6,7 @@
 //!     └──── health selects it again ───────┘
 //! ```
 //! While a member waits, it stays on the server in use if that is still usable, and otherwise ignores SYNs. A member that has
-//! started, or was cut off or paused, has no server in use, and so asks its peers before it uses any.
+//! started, is cut off or was paused has no server in use, and so asks its peers before it uses any.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -87,7 +87,7 @@ impl Writers {
         self.services.contains_key(&service)
     }
 
-    /// Forgets the agreements, because the peers may have changed their servers in this member's absence. Returns their
+    /// Forgets the agreements, because the peers may change their servers in this member's absence. Returns their
     /// services.
     pub(crate) fn forget_agreements(&mut self, now: Instant) -> Vec<ServiceKey> {
         for writer in self.services.values_mut() {
@@ -205,7 +205,7 @@ impl Verdicts {
                 let since = earlier.get(&server).copied().unwrap_or(now);
                 self.writers.unhealthy_since.insert(server, since);
                 let has_wrong_role = service.is_primary_only()
-                    && self.checks.own_result(server.0, id).is_some_and(|check| check.has_wrong_answer);
+                    && self.checks.own_result(server.0, id).is_some_and(|check| check.has_wrong_answer());
                 if has_wrong_role || now >= since + ABANDONED_AFTER {
                     abandoned.insert(server);
                 }

@@ -2,8 +2,8 @@
 //!
 //! | checker | invariant |
 //! |---|---|
-//! | `one-writer` | No two servers have connections, except while resets are under way or both sides of a partition serve. No client reaches a replica, and no write returns to a server that must stay back. |
-//! | `unharmed` | A server that works in its role, and that some member reaches, is not drained, and loses its connections only to a rightful successor. So does one that stalls. |
+//! | `one-writer` | No two servers have connections, except while resets are under way or both sides of a partition serve. No client reaches a replica or stays on a superseded primary, and no write returns to a server that must stay back. |
+//! | `unharmed` | A server that works in its role, and that some member reaches, is not drained, and loses its connections only to a rightful successor, or to a replica that claims its role. So does one that stalls. |
 //! | `no-hang` | No connection stays on a replica, or on a server that has failed for over a minute. |
 //! | `serves` | While the members are undisturbed and a server may take the writes, clients reach one. |
 //! | `stays` | No member steps aside unless its own path is at fault. |
@@ -97,6 +97,14 @@ struct ServerHistory {
     replica_at: Option<Duration>,
     /// Since when it has done so.
     replica_since: Option<Duration>,
+    /// When it last had done so for long enough that the checks of all members have shown it.
+    known_replica_at: Option<Duration>,
+    /// Since when all members have run and reached it, while it was a replica.
+    shown_replica_since: Option<Duration>,
+    /// Since when it has taken writes beside the elected primary, although that was a replica more recently.
+    superseded_since: Option<Duration>,
+    /// When a replica was last promoted beside it, rightly or not.
+    overtaken_at: Option<Duration>,
     /// When it last refused a role check, as a primary does whose Patroni has died.
     refused_at: Option<Duration>,
     /// When a member last had it drained, for any reason.
@@ -169,7 +177,17 @@ impl World<'_> {
             let is_replica = truth.runs && !truth.is_frozen && !self.truth.takes_writes(server);
             let is_refused = |member| self.truth.filter(member, server) == Filter::Rejects;
             let refuses = !truth.runs || (0..self.machines.len()).any(is_refused);
+            let is_shown = is_replica
+                && (0..self.machines.len())
+                    .all(|member| self.machines[member].runs() && self.truth.has_check_path(member, server));
+            let overtakers: Vec<usize> = self.promoted_beside(server).collect();
+            let is_superseded = self.truth.is_false_primary(server)
+                && overtakers.iter().any(|other| self.has_seen_promotion(*other, server));
             let history = &mut self.checkers.servers[server];
+            history.superseded_since = is_superseded.then(|| history.superseded_since.unwrap_or(now));
+            if !overtakers.is_empty() {
+                history.overtaken_at = Some(now);
+            }
             if refuses && self.scenario.database == Database::Roles {
                 history.refused_at = Some(now);
             }
@@ -177,6 +195,13 @@ impl World<'_> {
             history.out_at = if is_out { Some(now) } else { history.out_at };
             history.replica_at = if is_replica { Some(now) } else { history.replica_at };
             history.replica_since = is_replica.then(|| history.replica_since.unwrap_or(now));
+            history.shown_replica_since = is_shown.then(|| history.shown_replica_since.unwrap_or(now));
+            if history
+                .shown_replica_since
+                .is_some_and(|since| now > since + self.scenario.timers.first_result())
+            {
+                history.known_replica_at = Some(now);
+            }
             if passes {
                 history.passed_at = now;
             }
@@ -274,6 +299,11 @@ impl World<'_> {
                 && self.is_reached(server)
             {
                 self.violate("no-hang", format!("s{}, a replica, keeps its connections", server + 1));
+            } else if history.superseded_since.is_some_and(|since| has_lasted(since, limit)) {
+                self.violate(
+                    "one-writer",
+                    format!("s{}, a superseded primary, keeps its connections", server + 1),
+                );
             } else if history.sound_at.is_some_and(|at| has_lasted(at, ABANDONED_AFTER + limit)) {
                 self.violate(
                     "no-hang",
@@ -281,6 +311,27 @@ impl World<'_> {
                 );
             }
         }
+    }
+
+    /// Iterates over the other servers that take writes, and were replicas since this one last was.
+    fn promoted_beside(&self, server: usize) -> impl Iterator<Item = usize> {
+        let histories = &self.checkers.servers;
+        // The members' checks may have missed a short time as a replica.
+        let own = histories[server].known_replica_at;
+        (0..histories.len()).filter(move |other| {
+            let is_later = histories[*other].replica_at.is_some_and(|at| own.is_none_or(|own| at >= own));
+            *other != server && is_later && self.truth.takes_writes(*other)
+        })
+    }
+
+    /// Returns true if the checks of all members must have shown that `promoted` was a replica after `earlier`, and is none now.
+    fn has_seen_promotion(&self, promoted: usize, earlier: usize) -> bool {
+        let histories = &self.checkers.servers;
+        let first_result = self.scenario.timers.first_result();
+        let is_later = |at| histories[earlier].replica_at.is_none_or(|own| at > own + first_result);
+        histories[promoted].known_replica_at.is_some_and(|at| is_later(at) && at > self.checkers.disturbed_at)
+            && histories[promoted].passed_at + super::STEP >= self.now
+            && !self.is_recent(histories[promoted].out_at)
     }
 
     /// Returns the time from which the members could agree and act. It may lie ahead.
@@ -418,9 +469,8 @@ impl World<'_> {
         };
         let Some(rival) = rival else { return };
         self.checkers.report.has_two_writers = true;
-        // Both sides of a partition may serve, but a member must report that afterwards. An unplugged machine that
-        // has the primary and clients of its own is such a side.
-        if self.checkers.partitioned_at.is_none() && self.truth.is_online(member) {
+        // Both sides of a partition may serve, but a member must report that afterwards.
+        if self.checkers.partitioned_at.is_none() {
             let what = format!(
                 "m{} sends a client to s{}, which lacks the writes of s{}",
                 member + 1,
@@ -459,7 +509,7 @@ impl World<'_> {
         let server = connection.server;
         self.log(|| format!("m{} resets a connection of s{}", member + 1, server + 1));
         self.checkers.report.resets += 1;
-        if self.has_successor(server) {
+        if self.has_successor(server) || self.is_recent(self.checkers.servers[server].overtaken_at) {
             return;
         }
         self.check_stalled_server(member, server);

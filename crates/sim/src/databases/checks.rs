@@ -94,6 +94,8 @@ impl World<'_> {
         };
         let refusal = if is_planted(Planted::RejectionIsLocal) && filter == Filter::Rejects {
             Outcome::NotRun
+        } else if is_planted(Planted::RefusalIsDenial) {
+            Outcome::Denied
         } else {
             Outcome::Rejected
         };
@@ -122,8 +124,10 @@ impl World<'_> {
                         Outcome::Passed
                     } else if is_planted(Planted::WrongRoleIgnored) {
                         Outcome::Silent
-                    } else {
+                    } else if is_planted(Planted::PromotionIgnored) {
                         Outcome::Rejected
+                    } else {
+                        Outcome::Denied
                     }),
                 )
             }

@@ -299,8 +299,11 @@ impl World<'_> {
         if isolation != before.isolation {
             self.log(|| format!("m{} judges itself {isolation:?}", member + 1));
         }
-        if self.planted == Some(Planted::CutIgnored) && isolation == Isolation::CutOff {
+        let is_late = self.planted == Some(Planted::CutNoticedLate);
+        if (is_late || self.planted == Some(Planted::CutIgnored)) && isolation == Isolation::CutOff {
             verdict.isolation = Isolation::Unsure;
+        } else if is_late && before.isolation == Isolation::CutOff {
+            self.with_verdicts(member, |verdicts, context| verdicts.handle_fitness(context, &before));
         }
         self.with_verdicts(member, |verdicts, context| verdicts.handle_fitness(context, &verdict));
         if let Some((members, query)) = query {

@@ -5,6 +5,8 @@
 pub enum Planted {
     /// The verdicts do not learn that their member is cut off, so it trusts its outdated checks when it returns.
     CutIgnored,
+    /// The verdicts learn of a cut only at its end, so the member keeps its writer meanwhile.
+    CutNoticedLate,
     /// The verdicts do not learn of a pause.
     PauseIgnored,
     /// The packets of a member's own host count as those of clients.
@@ -55,6 +57,10 @@ pub enum Planted {
     WritesMoveBack,
     /// After a pause, the packet path keeps its server until new tables are built.
     WithheldLate,
+    /// A replica's answer counts as a refusal, so no member can tell which of two primaries was promoted later.
+    PromotionIgnored,
+    /// A refusal counts as a replica's answer, so an old primary that restarts seems to have been promoted.
+    RefusalIsDenial,
 }
 
 impl Planted {

@@ -311,6 +311,7 @@ impl Scenario {
             kind = "http"
             target = "backend"
             port = 8008
+            path = "/check"
             {timers}
             on_failure = "{on_failure}"
             on_recovery = "{on_recovery}"
@@ -354,7 +355,18 @@ impl Scenario {
                 let length = seconds(rng, 60.0, 120.0);
                 vec![(Duration::ZERO, Change::Freeze(server, true)), (length, Change::Freeze(server, false))]
             }
-            0 | 1 if has_roles => vec![(Duration::ZERO, Change::Switchover(seconds(rng, 0.0, 4.0)))],
+            0 | 1 if has_roles => {
+                let gap = seconds(rng, 0.0, 4.0);
+                let mut changes = vec![(Duration::ZERO, Change::Switchover(gap))];
+                // In a forced failover, the old primary keeps its role for a while.
+                if gap < Duration::from_secs(1) {
+                    changes.extend(during(
+                        Change::FalsePrimary(server, true),
+                        Change::FalsePrimary(server, false),
+                    ));
+                }
+                changes
+            }
             2 if has_roles => {
                 let replica = rng.random_range(0..self.server_hosts.len());
                 during(Change::FalsePrimary(replica, true), Change::FalsePrimary(replica, false))

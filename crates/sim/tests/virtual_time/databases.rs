@@ -63,6 +63,13 @@ fn replica_returns() -> Scenario {
         .at(20.0, [Link(1, true)])
 }
 
+/// The machine of the primary and its member is unplugged for 20 s, and has a client of its own.
+fn primarys_machine_is_unplugged() -> Scenario {
+    Scenario { has_local_clients: true, ..shared_machines(Database::Spares) }
+        .at(0.0, [Link(0, false)])
+        .at(20.0, [Link(0, true)])
+}
+
 fn switch_reboots() -> Scenario {
     let hosts = |hosts: [usize; 2], is_up| hosts.map(|host| Link(host, is_up));
     let scenario = pair_with_spare()
@@ -88,6 +95,21 @@ fn switchovers() -> Scenario {
 
 fn old_primary_returns() -> Scenario {
     shared_machines(Database::Roles).at(0.0, [FalsePrimary(1, true)]).at(25.0, [FalsePrimary(1, false)])
+}
+
+/// A replica is promoted, and the old primary keeps its role for 30 s, as after Redis's `SENTINEL FAILOVER`.
+fn forced_failover() -> Scenario {
+    shared_machines(Database::Roles)
+        .at(0.0, [FalsePrimary(0, true), Switchover(secs(0.0))])
+        .at(30.0, [FalsePrimary(0, false)])
+}
+
+/// The primary crashes, and restarts in its role after another server has been promoted.
+fn crashed_primary_restarts() -> Scenario {
+    shared_machines(Database::Roles)
+        .at(0.0, [Run(0, false)])
+        .at(30.0, [FalsePrimary(0, true), Run(0, true)])
+        .at(45.0, [FalsePrimary(0, false)])
 }
 
 /// A member sleeps through a switchover. Its checks of the old primary are slow to fail.
@@ -199,6 +221,7 @@ fn every_planted_fault_is_caught() {
     for &planted in Planted::value_variants() {
         let (scenario, checker) = match planted {
             Planted::CutIgnored | Planted::OwnPacketsCount => (replica_returns(), "unharmed"),
+            Planted::CutNoticedLate => (primarys_machine_is_unplugged(), "one-writer"),
             Planted::PauseIgnored => (switchover_during_a_pause(), "one-writer"),
             Planted::FirstPassDemotes => (switchovers(), "stays"),
             Planted::VotesNotWithdrawn => (switchover_with_slow_checks(), "unharmed"),
@@ -222,6 +245,8 @@ fn every_planted_fault_is_caught() {
             Planted::DrainsNotLifted => (rolling_restart(), "serves"),
             Planted::WritesMoveBack => (deployment(OnRecovery::Stay), "one-writer"),
             Planted::WithheldLate => (old_primarys_machine_resumes(), "one-writer"),
+            Planted::PromotionIgnored => (forced_failover(), "one-writer"),
+            Planted::RefusalIsDenial => (crashed_primary_restarts(), "unharmed"),
             // It only slows the failover, which `dead_machine_is_noticed_by_the_connect_timeout` measures.
             Planted::ConnectTimeoutIgnored => continue,
         };
@@ -290,6 +315,11 @@ fn returning_replica_harms_no_client_of_the_primary() {
 }
 
 #[test]
+fn unplugged_machine_sends_no_client_to_its_replaced_primary() {
+    assert!(passing(&primarys_machine_is_unplugged()).iter().all(|report| report.drained == [0].into()));
+}
+
+#[test]
 fn reboot_of_the_switch_drains_no_server() {
     assert!(passing(&switch_reboots()).iter().all(|report| report.drained.is_empty()));
 }
@@ -309,6 +339,16 @@ fn switchover_makes_no_member_step_aside() {
 #[test]
 fn second_primary_is_reported_and_gets_no_connection() {
     assert!(passing(&old_primary_returns()).iter().all(|report| report.has_reported_writers));
+}
+
+#[test]
+fn forced_failover_resets_the_old_primarys_connections() {
+    assert!(passing(&forced_failover()).iter().all(|report| report.resets > 0));
+}
+
+#[test]
+fn restarted_old_primary_costs_its_successor_no_connection() {
+    assert!(passing(&crashed_primary_restarts()).iter().all(|report| report.resets == 0));
 }
 
 #[test]

@@ -33,7 +33,9 @@ pub struct Checked {
 pub enum Outcome {
     /// The backend passed.
     Passed,
-    /// The backend replied, and the reply failed the check.
+    /// The server answered, with the wrong status, content or exit status. A replica answers a role check in this way.
+    Denied,
+    /// The backend replied without an answer, as by refusing or closing the connection.
     Rejected,
     /// The backend did not reply.
     Silent,
@@ -116,6 +118,8 @@ pub struct BackendCheck {
     pub good: u64,
     /// The number of health checks that the backend failed.
     pub bad: u64,
+    /// The number of those that it has [denied](Outcome::Denied).
+    pub denied: u64,
     /// The most recent failure. Empty if no check has failed.
     pub last_bad: String,
     /// The start of the last successful check, if any. The backend was alive at some point after this time.
@@ -129,8 +133,8 @@ pub struct BackendCheck {
     pub failing_since: Option<Instant>,
     /// The latest check failed without a reply from the backend.
     pub is_silent: bool,
-    /// The latest check got a reply or a refusal, which failed it.
-    pub(crate) has_wrong_answer: bool,
+    /// The start of the last check that the backend has denied, if any.
+    pub(crate) last_denial_at: Option<Instant>,
     /// The start of the last check to which the backend replied in any way.
     pub last_reply_at: Option<Instant>,
     /// When the backend became unhealthy. `None` in the other states.
@@ -151,13 +155,14 @@ impl BackendCheck {
             backend,
             good: 0,
             bad: 0,
+            denied: 0,
             last_bad: String::new(),
             last_success_at: None,
             passing_since: None,
             last_failure_at: None,
             failing_since: None,
             is_silent: false,
-            has_wrong_answer: false,
+            last_denial_at: None,
             last_reply_at: None,
             down_since: None,
             last_duration: None,
@@ -175,6 +180,11 @@ impl BackendCheck {
     /// Returns true if the backend is healthy but has failed its latest check, or the reverse.
     pub const fn is_wavering(&self) -> bool {
         matches!(self.health(), Health::Healthy | Health::Unhealthy) && self.tracker.is_undecided()
+    }
+
+    /// Returns true if the latest check got a reply or a refusal, which failed it.
+    pub(crate) const fn has_wrong_answer(&self) -> bool {
+        self.failing_since.is_some() && !self.is_silent
     }
 
     /// Returns what the latest check has shown.
@@ -209,7 +219,7 @@ impl BackendCheck {
         self.last_duration = Some(ended - began);
         let event = match checked.outcome {
             Outcome::Passed => Event::Passed,
-            Outcome::Rejected => Event::Rejected,
+            Outcome::Denied | Outcome::Rejected => Event::Rejected,
             Outcome::Silent | Outcome::NotRun => Event::TimedOut,
         };
         if event == Event::Passed {
@@ -227,7 +237,10 @@ impl BackendCheck {
             self.failing_since.get_or_insert(ended);
         }
         self.is_silent = event == Event::TimedOut;
-        self.has_wrong_answer = checked.outcome == Outcome::Rejected;
+        if checked.outcome == Outcome::Denied {
+            self.denied += 1;
+            self.last_denial_at = Some(began);
+        }
         if !self.is_silent {
             self.last_reply_at = Some(began);
         }

@@ -8,7 +8,7 @@ use phalanx_flow::BackendId;
 use phalanx_forwarder::ServiceKey;
 
 use crate::checks::Latest;
-use crate::{Checks, Finding, Health, HealthTable};
+use crate::{BackendCheck, Checks, Finding, Health, HealthTable};
 
 /// In a switchover, the old and the new primary are both healthy for less than this time.
 const OVERLAP: Duration = Duration::from_secs(5);
@@ -86,6 +86,23 @@ pub(crate) fn rivals(service: &ServiceSpec, health: &HealthTable, checks: &Check
     let demoted: Vec<BackendId> =
         candidates.iter().copied().filter(|id| checks.latest(key, *id) == Some(Latest::Rejected)).collect();
     if candidates.len() - demoted.len() > 1 { candidates } else { demoted }
+}
+
+/// Returns the [`rivals`] that a later promotion has overtaken. They lose their connections, whose writes a demotion would discard.
+///
+/// Of two servers that claim the role, the one that has denied it more recently was promoted later. An old primary that returns
+/// has denied nothing meanwhile, and so costs its successor no connection. This needs no vote, because a broken path cannot
+/// produce those answers.
+pub(crate) fn superseded(service: &ServiceSpec, health: &HealthTable, checks: &Checks) -> Vec<BackendId> {
+    let results =
+        rivals(service, health, checks).into_iter().filter_map(|id| checks.own_result(service.key(), id));
+    let results: Vec<BackendCheck> = results.collect();
+    let passing = results.iter().filter(|check| check.latest() == Latest::Passed);
+    let Some(promoted_after) = passing.filter_map(|check| check.last_denial_at).max() else {
+        return Vec::new();
+    };
+    let is_earlier = |check: &&BackendCheck| check.last_denial_at.is_none_or(|at| at < promoted_after);
+    results.iter().filter(is_earlier).map(|check| check.backend).collect()
 }
 
 /// Iterates over the undrained, healthy backends. A spare is left out, because it may be a maintenance page. On the members,

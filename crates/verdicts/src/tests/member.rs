@@ -74,15 +74,16 @@ impl Member {
         self.with(|verdicts, context| verdicts.handle_peers(context, peers));
     }
 
-    /// Runs one second for each word, whose letters are the results of the backends' checks: passed (`.`), rejected (`x`),
-    /// silent (`-`), or none (`_`). Returns [`Self::in_use`] after each second.
+    /// Runs one second for each word, whose letters are the results of the backends' checks: passed (`.`), denied (`x`),
+    /// refused (`r`), silent (`-`), or none (`_`). Returns [`Self::in_use`] after each second.
     pub(super) fn run(&mut self, seconds: &str) -> String {
         let second = |results: &str| {
             self.now += SECOND;
             for (index, result) in results.chars().enumerate().filter(|(_, result)| *result != '_') {
                 let outcome = match result {
                     '.' => Outcome::Passed,
-                    'x' => Outcome::Rejected,
+                    'x' => Outcome::Denied,
+                    'r' => Outcome::Rejected,
                     _ => Outcome::Silent,
                 };
                 let change = self.subscribers[index].record(&result_at(self.now, outcome));

@@ -70,6 +70,7 @@ fn member_that_waits_on_an_objection_yields_and_reports_it() {
 fn writer_without_a_successor_loses_its_connections_for_a_wrong_role_or_after_a_minute() {
     for (backends, result, seconds, is_reset) in [
         ("rr", "xx", 3, true),
+        ("rr", "rx", 3, true),
         ("rr", "-x", 60, false),
         ("rr", "-x", 64, true),
         ("rs", "xx", 60, false),
@@ -80,6 +81,29 @@ fn writer_without_a_successor_loses_its_connections_for_a_wrong_role_or_after_a_
         member.run(&vec![result; seconds].join(" "));
         assert_eq!(member.evicted().starts_with('x'), is_reset, "{backends} {result} {seconds}");
     }
+}
+
+#[test]
+fn of_two_primaries_the_one_that_was_promoted_earlier_loses_its_connections() {
+    for (case, results, in_use, evicted) in [
+        ("a forced failover", ".x .x .. ..", 'w', "x."),
+        ("a promotion during a short cut", ".x -x -. ..", 'w', "x."),
+        ("one pass promotes nobody", ".x .x ..", '0', ".x"),
+        ("the promotion is undone", ".x .x .. .. .x", '0', ".x"),
+        ("the old primary restarts", ".x rx rx rx r. r. .. ..", 'w', "x."),
+        ("the old primary resumes", ".x -x -x -x -. -. .. ..", 'w', "x."),
+        ("a second forced failover", ".x .. .. x. x. x. .. ..", 'w', ".x"),
+        ("no server has denied the role", ".. ..", 'w', ".."),
+    ] {
+        let mut member = database("rr", OnRecovery::Auto);
+        member.run(results);
+        assert_eq!((member.in_use(), member.evicted()), (in_use, evicted.into()), "{case}");
+    }
+    let mut member = database("rr", OnRecovery::Auto);
+    member.service.has_previous_rules = true;
+    member.select();
+    member.run(".x .x .. ..");
+    assert!(!member.resets(), "version 0.9 keeps them");
 }
 
 #[test]

@@ -75,6 +75,7 @@ pub use model::on_members::{Active, BackendSource, OnMembers, OnMove, Priority};
 pub use model::one_writer::{CheckOrigins, ServiceOrigins};
 pub use model::placement::{LabelRequirement, Labels, Placement, Placements, Restriction};
 pub use model::restart_required::is_reloadable;
+pub use model::role_check::PATRONI_PORT;
 pub use model::row_rules::conflict_with_rows;
 pub use model::run_as::RunAs;
 pub use model::secrets::{NOT_SHOWN, REQUEST_FIELDS, may_be_secret, shown_program, without_repeated};

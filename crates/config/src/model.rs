@@ -25,6 +25,7 @@ pub(crate) mod on_members;
 pub(crate) mod one_writer;
 pub(crate) mod placement;
 pub(crate) mod restart_required;
+pub(crate) mod role_check;
 pub(crate) mod row_rules;
 pub(crate) mod run_as;
 pub(crate) mod secrets;

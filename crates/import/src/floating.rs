@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use phalanx_config::{
-    Active, AllDown, BackendSource, CheckProtocol, CheckTarget, Environment, ForwardingMethod,
+    Active, AllDown, BackendSource, CheckProtocol, CheckTarget, DatabaseRole, Environment, ForwardingMethod,
     HealthDefinition, OnMove, Priority, Protocol, RunAs, ServiceDefinition,
 };
 
@@ -16,7 +16,7 @@ use crate::definition::{self, duration};
 use crate::ipvs::{Director, Frontend, Ports, Program, VirtualServer};
 use crate::notes::{At, Location, Notes, Obstacle, Refusal};
 use crate::validate::Validator;
-use crate::{Imported, Options, member, render};
+use crate::{Imported, Options, member, render, role};
 
 /// The longest `timeout` of a check.
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
@@ -359,7 +359,15 @@ impl Tracker {
 
 /// Returns the sections of the service that `template` becomes for these packets.
 fn text(location: &Location, protocol: Protocol, ports: Ports, template: &ServiceDefinition) -> String {
-    render::service(location, &definition::for_ports(protocol, ports, template.clone()))
+    let mut service = definition::for_ports(protocol, ports, template.clone());
+    if service.health.as_ref().is_some_and(|check| selects_primary(check, ports)) {
+        role::set(&mut service, Some(DatabaseRole::Primary));
+    }
+    render::service(location, &service)
+}
+
+fn selects_primary(check: &HealthDefinition, ports: Ports) -> bool {
+    role::of_checks([(check, ports.single())].into_iter()) == Some(DatabaseRole::Primary)
 }
 
 /// Returns one script that passes if all of `trackers` do.
@@ -371,7 +379,7 @@ fn combined(mut trackers: Vec<&At<Tracker>>, notes: &mut Notes) -> Result<Option
         let why = "an instance's scripts without a weight become one check, so they need the same user";
         return Err(other.location.with(why.to_owned()));
     }
-    if !all.suits_any_user {
+    if !all.suits_any_user && (trackers.len() > 1 || !selects_primary(&all.as_check(), Ports::All)) {
         let what = "if the script passes only on a primary, set primary_only = true in its services, or the other machines \
                     count as problems and `phalanx wait --safe` never ends";
         notes.review(&trackers[0].location, what);

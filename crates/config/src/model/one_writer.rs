@@ -10,7 +10,7 @@ use phalanx_forwarder::BackendKey;
 use crate::model::declaration::Written;
 use crate::model::service_spec::defaults;
 use crate::{
-    Active, AllDown, HealthDefinition, HealthKind, HealthSpec, HookConfig, OnMove, Protocol,
+    Active, AllDown, DatabaseRole, HealthDefinition, HealthKind, HealthSpec, HookConfig, OnMove, Protocol,
     ServiceDefinition, ServiceSpec, Spares,
 };
 
@@ -38,6 +38,7 @@ pub(crate) enum Origin {
 /// The origins of those settings of a service that have another default with one writer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServiceOrigins {
+    pub(crate) primary_only: Origin,
     pub(crate) all_down: Origin,
     pub(crate) spares: Origin,
     pub(crate) on_move: Origin,
@@ -93,6 +94,7 @@ impl ServiceSpec {
     /// Gives the settings that the definition lacks their defaults. Call it again after a change of the backends.
     pub fn apply_writer_defaults(&mut self) {
         self.restore_general_defaults();
+        self.imply_role();
         if !self.has_one_writer() {
             return;
         }
@@ -104,6 +106,13 @@ impl ServiceSpec {
         }
         if self.on_members.is_none() {
             self.checks_mut().for_each(HealthSpec::apply_writer_defaults);
+        }
+    }
+
+    /// Sets `primary_only` if the definition names no role, and its check evidently selects the primary.
+    pub(crate) fn imply_role(&mut self) {
+        if self.has_evident_role() {
+            self.origins.primary_only.imply(&mut self.role, Some(DatabaseRole::Primary));
         }
     }
 
@@ -133,6 +142,14 @@ impl ServiceSpec {
 
     /// Replaces the fields of `definition` whose default depends on the service's having one writer.
     pub(crate) fn write_writer_settings(&self, definition: &mut ServiceDefinition, implied: Implied) {
+        match self.origins.primary_only {
+            // The catalog stores the backends apart, and a role is invalid without a check.
+            Origin::Implied if implied == Implied::Omitted || self.health.is_none() => {
+                definition.primary_only = None
+            }
+            Origin::Written if self.has_evident_role() => definition.primary_only = Some(false),
+            _ => {}
+        }
         if !self.has_one_writer() {
             return;
         }
@@ -158,6 +175,11 @@ impl ServiceSpec {
         self.on_members.as_ref().is_some_and(|own| own.active == Active::All)
     }
 
+    /// Returns true if the service has no role, although its check selects the primary.
+    fn has_evident_role(&self) -> bool {
+        self.role.is_none() && self.protocol == Protocol::Tcp && self.checks_for_primary()
+    }
+
     fn has_one_active_member(&self) -> bool {
         self.on_members.as_ref().is_some_and(|own| own.active == Active::One)
     }
@@ -168,6 +190,7 @@ impl ServiceSpec {
     }
 
     fn restore_general_defaults(&mut self) {
+        self.origins.primary_only.restore(&mut self.role, None);
         self.origins.all_down.restore(&mut self.all_down, AllDown::Use);
         self.origins.spares.restore(&mut self.spares, Spares::All);
         self.origins.on_move.restore(&mut self.on_move, OnMove::Keep);

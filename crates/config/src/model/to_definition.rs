@@ -134,7 +134,7 @@ impl Defaults {
         }
     }
 
-    fn health(self, health: &HealthSpec, service: &ServiceSpec) -> HealthDefinition {
+    pub(crate) fn health(self, health: &HealthSpec, service: &ServiceSpec) -> HealthDefinition {
         let is_nat = service.method.translates();
         let needs_port = health
             .kind

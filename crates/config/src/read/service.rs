@@ -95,6 +95,7 @@ pub(crate) fn service(
         bgp: super::bgp::subsection(section),
         on_members,
         origins: ServiceOrigins {
+            primary_only: Origin::of(section.skip("primary_only")),
             all_down: Origin::of(section.skip("all_down")),
             spares: Origin::of(section.skip("spares")),
             on_move: Origin::of(section.skip("on_move")),
@@ -105,6 +106,7 @@ pub(crate) fn service(
     .with_plain_settings(section);
     check_conflicts(section, &service, method);
     service.role = database_check::role(section, &service);
+    service.imply_role();
     // Version 0.9 rejects this value here, so it counts as the default, which records omit.
     if service.has_all_members_active() && service.has_one_writer() && service.resets_on_move() {
         service.origins.on_move = Origin::General;

@@ -59,6 +59,47 @@ fn only_a_service_with_one_writer_gets_its_defaults() {
 }
 
 #[test]
+fn check_that_evidently_selects_the_primary_implies_the_role() {
+    let http = |fields: &str| format!("health = {{ kind = \"http\", {fields} }}");
+    let primary = http("path = \"/primary\"");
+    let own_checks = |second: &str| {
+        format!(
+            "backend = [{{ address = \"10.0.2.21\", {primary} }}, {{ address = \"10.0.2.22\", {second} }}]"
+        )
+    };
+    let redis = "health = { kind = \"tcp\", send = \"INFO\\r\\n\", expect = \"role:master\" }";
+    for (lines, is_primary_only) in [
+        (&[PAIR, &primary][..], true),
+        (&[PAIR, &http("path = \"/leader?tag_x=1\"")], true),
+        (&[PAIR, &http("port = 8008")], true),
+        (&[PAIR, redis], true),
+        (&[MEMBERS, &primary], true),
+        (&[&own_checks(&primary)], true),
+        (&[&own_checks(&format!("spare = true, {CHECK}"))], true),
+        (&[&own_checks(CHECK)], false),
+        (&[PAIR, &http("path = \"/replica\"")], false),
+        (&[PAIR, &http("path = \"/primary\", expect_status = 503")], false),
+        (&[PAIR, &primary, "primary_only = false"], false),
+        (&[PAIR, &primary, "may_be_empty = true"], false),
+        (&[PAIR, &http("port = 8008, path = \"/primary\""), "protocol = \"udp\""], false),
+    ] {
+        let service = read(lines);
+        assert_eq!(service.is_primary_only(), is_primary_only, "{lines:?}");
+        assert_eq!(read_again(&service.definition()), service, "{lines:?}");
+        assert_eq!(read_again(&service.stored_definition()).role, service.role, "{lines:?}");
+        let previous = service.as_in_previous_release().unwrap_or(service);
+        assert!(!previous.is_primary_only(), "{lines:?}");
+        assert_eq!(settings(&previous), "Use All Keep false 1s 1s", "{lines:?}");
+    }
+    assert_eq!(settings(&read(&[PAIR, &primary])), settings(&read(&[PAIR, CHECK, ROLE])));
+    assert_eq!(read(&[PAIR, &primary]).stored_definition().primary_only, Some(true));
+
+    let mut web = read(&[PAIR, &http("port = 8008")]).with_port(80);
+    web.apply_writer_defaults();
+    assert!(!web.is_primary_only(), "only PostgreSQL's port shows that `/` is Patroni's");
+}
+
+#[test]
 fn each_default_can_be_written_otherwise() {
     let old = "all_down = \"use\"\nspares = \"all\"\non_move = \"keep\"\nsingle_primary = false";
     for (lines, expected) in [

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use phalanx_config::{
     BackendDefinition, DatabaseRole, ForwardingMethod, HealthDefinition, HostName, OnMove, OnRecovery,
-    ServiceDefinition, Spares,
+    PATRONI_PORT, ServiceDefinition, Spares,
 };
 
 use super::balance::{self, Choice};
@@ -20,7 +20,7 @@ use super::values::{self, Host};
 use super::{Obstacle, check, names};
 use crate::limits::MAX_CHECK_BYTES;
 use crate::notes::Notes;
-use crate::role::{self, PATRONI_PORT};
+use crate::role;
 use crate::{SecretFile, definition, ipvs};
 
 /// HAProxy's default weight.

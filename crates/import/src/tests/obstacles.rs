@@ -113,6 +113,21 @@ fn check_of_a_role_is_recognised() {
     accepted(pool("", &patroni.replace("/primary", "/"))).has("primary_only = true");
     accepted(pool("", &patroni.replace("/primary", "/")).replace(" 80 ", " 8008 ")).lacks("primary_only");
     accepted(pool("", patroni).replacen("/primary", "/health", 1)).lacks("primary_only");
+    accepted(pool("", patroni).replacen("/primary", "/leader", 1)).has("primary_only = true");
+    let script = "MISC_CHECK {;misc_path \"/usr/bin/curl -sf http://10.0.1.21:8008/leader\";}";
+    accepted(pool("", script)).has("primary_only = true");
+    accepted(pool("", &script.replace("/leader", "/health"))).lacks("primary_only");
+}
+
+#[test]
+fn floating_address_with_a_check_of_the_primary_gets_the_role() {
+    let script = "vrrp_script s {;script \"/usr/bin/curl -sf http://127.0.0.1:8008/primary\";}";
+    let server = "virtual_server 10.0.1.101 5432 {;protocol TCP;real_server 127.0.0.1 5432 {;\
+                  HTTP_GET {;connect_port 8008;url {;path /primary;};};};}";
+    for (blocks, lines) in [(script, "track_script { s }"), (server, "")] {
+        accepted(floating(blocks, lines)).has("primary_only = true");
+        accepted(floating(&blocks.replace("/primary", "/health"), lines)).lacks("primary_only");
+    }
 }
 
 #[test]

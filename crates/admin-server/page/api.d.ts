@@ -288,6 +288,8 @@ export interface BackendStatus {
   check_ms?: number;
   /** The number of this member's checks that the backend has passed. Absent if this member does not check it. */
   checks_passed?: number;
+  /** The number of this member's checks that the server has answered with the wrong status, content or exit status, as a replica answers the primary's check. Absent if this member does not check it. */
+  checks_denied?: number;
   /** True if the backend is drained for a while because its handshakes fail (`eject_for`). */
   ejected: boolean;
   /** The percentage of its weight that the backend has on this member. Present only during its slow start. */
@@ -590,6 +592,16 @@ export interface Done {
   forecast?: Forecast;
   /** After `/v1/rebalance`: the spread of the connections. */
   rebalance?: Rebalance;
+  /** The drains that an undrain of a host has left in force. Absent if there is none. */
+  kept_drains?: KeptDrain[];
+}
+
+/** A backend that stays drained. */
+export interface KeptDrain {
+  /** The service's name. */
+  service: string;
+  /** The backend's address, and with NAT its port. */
+  backend: string;
 }
 
 /** What a drain or a leave would do to the connections that are active now. */

@@ -67,6 +67,7 @@ impl BackendStatus {
             down_since_ms: None,
             check_ms: None,
             checks_passed: None,
+            checks_denied: None,
             ejected: false,
             slow_start_percent: None,
             pinned_clients: None,

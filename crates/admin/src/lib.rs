@@ -68,7 +68,7 @@ pub use duration::rough_duration;
 pub use event_types::{Event, EventKind, EventQuery, EventSummary, Events};
 pub use member_names::{FIRST_DERIVED_ID, MemberNames};
 pub use metrics::{Metric, MetricKind, Sample};
-pub use orders::{Actions, Done, Forecast, ForgetOrder, LeaveOrder, Order};
+pub use orders::{Actions, Done, Forecast, ForgetOrder, KeptDrain, LeaveOrder, Order};
 pub use overview::{
     BackendSources, DropCount, InterfaceHook, MemberOverview, OverrideStatus, Overview, Reload,
     ReloadTrigger, UnhealthyBackend,

@@ -104,6 +104,18 @@ pub struct Done {
     /// After `/v1/rebalance`: the spread of the connections.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebalance: Option<crate::Rebalance>,
+    /// The drains that an undrain of a host has left in force. Absent if there is none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kept_drains: Vec<KeptDrain>,
+}
+
+/// A backend that stays drained.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct KeptDrain {
+    /// The service's name.
+    pub service: String,
+    /// The backend's address, and with NAT its port.
+    pub backend: String,
 }
 
 /// What a drain or a leave would do to the connections that are active now.

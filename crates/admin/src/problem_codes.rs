@@ -112,7 +112,7 @@ codes! {
     /// See [databases](../operate/failed-backends.md#databases).
     SeveralPrimaries = "several_primaries" Critical
         "Several backends of a service with `primary_only` have been healthy for 5 s. New connections wait, also for a former primary that hangs. Where `single_primary` does not apply, all get connections"
-        "Stop, demote or drain the false primary";
+        "Stop, demote or drain the false primary. If several servers may take writes, set `primary_only = false`";
     /// The problem is a warning for its first 8 s, in which a server may restart.
     /// See [failed backends](../operate/failed-backends.md).
     ServiceFailsOpen = "service_fails_open" Critical

@@ -404,6 +404,10 @@ pub struct BackendStatus {
     /// The number of this member's checks that the backend has passed. Absent if this member does not check it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checks_passed: Option<u64>,
+    /// The number of this member's checks that the server has answered with the wrong status, content or exit status, as a
+    /// replica answers the primary's check. Absent if this member does not check it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checks_denied: Option<u64>,
     /// True if the backend is drained for a while because its handshakes fail (`eject_for`).
     #[serde(default)]
     pub ejected: bool,

@@ -98,7 +98,7 @@ pub struct Undrain {
     /// With --host: leave the drains that other users have set in force, and do not wait for those backends.
     #[arg(long, requires = "host", conflicts_with_all = ["backend", "member", "site"])]
     keep_others: bool,
-    /// Return when it takes new connections. A backend must be healthy, and pass a check after this command.
+    /// Return when it takes new connections. A backend must be healthy, and pass a check after this command. A server that has another role than the service asks for must only answer one.
     #[arg(long)]
     wait: bool,
     /// With --wait: give up after this time, with exit status 1. The override stays cleared.
@@ -149,7 +149,7 @@ pub(crate) async fn drain(
     if !wait {
         return set(&client, "/v1/drain", &order, *json).await;
     }
-    let end = drain_wait::within(timeout, drain_wait::after_order(&client, &order));
+    let end = async |_: &Done| drain_wait::within(timeout, drain_wait::after_order(&client, &order)).await;
     set_and_wait(&client, "/v1/drain", &order, *json, end).await
 }
 
@@ -186,14 +186,9 @@ pub(crate) async fn undrain(
     if !wait {
         return set(&client, "/v1/undrain", &order, daemon.json).await;
     }
-    set_and_wait(
-        &client,
-        "/v1/undrain",
-        &order,
-        daemon.json,
-        undrain_wait::after_order(&client, &order, timeout),
-    )
-    .await
+    let end =
+        async |begun: &Done| undrain_wait::after_order(&client, &order, &begun.kept_drains, timeout).await;
+    set_and_wait(&client, "/v1/undrain", &order, daemon.json, end).await
 }
 
 /// Sets a weight on the whole cluster.
@@ -223,13 +218,13 @@ async fn set_and_wait(
     path: &str,
     order: &Order,
     json: bool,
-    end: impl Future<Output = anyhow::Result<String>>,
+    end: impl AsyncFnOnce(&Done) -> anyhow::Result<String>,
 ) -> anyhow::Result<ExitCode> {
     let begun: Done = client.call(post(path).json(order)?).await?;
     if !json {
         print_result(&begun, false)?;
     }
-    let done = end.await.map_err(|error| failure_after(&begun, &error))?;
+    let done = end(&begun).await.map_err(|error| failure_after(&begun, &error))?;
     print_result(&Done { done, warnings: if json { begun.warnings } else { Vec::new() }, ..begun }, json)
 }
 
@@ -306,7 +301,7 @@ async fn print_progress(client: &Client) {
             reasons.extend(own.map(|own| format!("this member {}", awaits_routers(own.packets_per_second))));
         }
         for reason in reasons.iter().filter(|reason| !reported.contains(*reason)) {
-            print_error(reason);
+            print_error(&format!("waiting: {reason}"));
         }
         reported = reasons;
     }

@@ -5,7 +5,9 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
-use phalanx_admin::{BackendHealth, BackendKey, BackendStatus, MemberStatus, Members, Order, Services};
+use phalanx_admin::{
+    BackendHealth, BackendKey, BackendStatus, KeptDrain, MemberStatus, Members, Order, Services,
+};
 use phalanx_config::counted;
 
 use crate::client::{Client, Request};
@@ -18,14 +20,19 @@ const ON_RECOVERY: &str = "on_recovery";
 const STOPPED: &str = "stopped waiting; the override stays cleared";
 
 /// Waits for what `order` has just undrained, and returns a sentence that says so.
-pub(crate) async fn after_order(client: &Client, order: &Order, timeout: Duration) -> anyhow::Result<String> {
+pub(crate) async fn after_order(
+    client: &Client,
+    order: &Order,
+    kept: &[KeptDrain],
+    timeout: Duration,
+) -> anyhow::Result<String> {
     let began = Instant::now();
-    let mut checks = PassedChecks::new();
+    let mut checks = FirstCounts::new();
     let mut printed = String::new();
     loop {
         let progress = if let Some(name) = order.backend.as_ref().or(order.host.as_ref()) {
             let services = client.call(Request::get("/v1/services")).await.context(STOPPED)?;
-            of_backends(&services, order, name, &mut checks)?
+            of_backends(&services, order, kept, name, &mut checks)?
         } else {
             of_members(&client.call(Request::get("/v1/members")).await.context(STOPPED)?, order)
         };
@@ -50,28 +57,43 @@ enum Progress {
     Done(String),
 }
 
-/// The fewest passed checks that each service's backend has shown. A server that has just stopped still counts as healthy.
-type PassedChecks = HashMap<(String, BackendKey), Option<u64>>;
+/// The lowest counts that each service's backend has shown. A server that has just stopped still counts as healthy.
+type FirstCounts = HashMap<(String, BackendKey), Counts>;
+
+/// The checks that a backend has passed and denied.
+#[derive(Clone, Copy)]
+struct Counts {
+    passed: Option<u64>,
+    denied: Option<u64>,
+}
 
 fn of_backends(
     services: &Services,
     order: &Order,
+    kept: &[KeptDrain],
     name: &str,
-    checks: &mut PassedChecks,
+    checks: &mut FirstCounts,
 ) -> anyhow::Result<Progress> {
     let mut backends = selected(services, order, name);
     ensure!(
         !backends.is_empty(),
         "{name} is in no service, so it takes no connections; its override is cleared"
     );
-    let kept = backends.extract_if(.., |(_, backend)| stays_out(order, backend)).count();
+    let is_kept = |service: &str, backend: &BackendStatus| {
+        kept.iter().any(|drain| drain.service == service && drain.backend == backend.key().to_string())
+    };
+    let kept = backends
+        .extract_if(.., |(service, backend)| is_kept(service, backend) || stays_out(order, backend))
+        .count();
     let except =
         format!(", except for {}", counted(kept, "backend that stays drained", "backends that stay drained"));
     let except = if kept == 0 { "" } else { &except };
     let mut waiting = None;
     for (service, backend) in &backends {
-        let before = checks.entry(((*service).to_owned(), backend.key())).or_insert(backend.checks_passed);
-        *before = backend.checks_passed.min(*before);
+        let counts = Counts { passed: backend.checks_passed, denied: backend.checks_denied };
+        let before = checks.entry(((*service).to_owned(), backend.key())).or_insert(counts);
+        before.passed = counts.passed.min(before.passed);
+        before.denied = counts.denied.min(before.denied);
         if let Some(obstacle) = obstacle(backend, *before) {
             waiting = Some(format!("backend {} of service {service} {obstacle}", backend.key()));
         }
@@ -81,6 +103,9 @@ fn of_backends(
         None if backends.is_empty() => {
             Progress::Done(format!("{name} stays drained, and takes no new connections"))
         }
+        None if backends.iter().all(|(_, backend)| backend.failure_expected) => Progress::Done(format!(
+            "{name} answers its checks, and takes new connections once it has the role{except}"
+        )),
         None if backends.iter().all(|(_, backend)| backend.standby) => {
             Progress::Done(format!("{name} is usable, and on standby{except}"))
         }
@@ -122,9 +147,12 @@ fn selected<'a>(services: &'a Services, order: &Order, name: &str) -> Vec<(&'a s
     all.filter(|(_, backend)| hosts.contains(&backend.address)).collect()
 }
 
-fn obstacle(backend: &BackendStatus, passed_before: Option<u64>) -> Option<String> {
+fn obstacle(backend: &BackendStatus, before: Counts) -> Option<String> {
+    let has_denied_since = backend.checks_denied.zip(before.denied).is_some_and(|(now, before)| now > before);
     if backend.drain && !backend.standby || backend.weight == 0 {
         Some("is still drained, or has weight 0".to_owned())
+    } else if backend.failure_expected && has_denied_since {
+        None
     } else if backend.health == BackendHealth::Unhealthy {
         Some(
             backend
@@ -134,7 +162,7 @@ fn obstacle(backend: &BackendStatus, passed_before: Option<u64>) -> Option<Strin
         )
     } else if backend.health_unknown {
         Some("is used only by sites that this member cannot ask".to_owned())
-    } else if backend.awaits_check || passed_before.is_some() && backend.checks_passed == passed_before {
+    } else if backend.awaits_check || before.passed.is_some() && backend.checks_passed == before.passed {
         Some("has not passed its next check yet".to_owned())
     } else {
         None
@@ -180,6 +208,23 @@ mod tests {
         ] {
             let listed = BackendStatus::removed(IpAddr::from([10, 0, 1, 21]).into());
             let backend = BackendStatus { health, awaits_check, drain, checks_passed, weight: 100, ..listed };
+            let before = Counts { passed: before, denied: None };
+            assert_eq!(obstacle(&backend, before).is_none(), is_ready, "{backend:?}");
+        }
+    }
+
+    #[test]
+    fn server_with_another_role_must_answer_a_later_check() {
+        for (failure_expected, denied, is_ready) in [(true, 4, true), (true, 3, false), (false, 4, false)] {
+            let backend = BackendStatus {
+                health: BackendHealth::Unhealthy,
+                failure_expected,
+                checks_denied: Some(denied),
+                drain: false,
+                weight: 100,
+                ..BackendStatus::removed(IpAddr::from([10, 0, 1, 21]).into())
+            };
+            let before = Counts { passed: Some(0), denied: Some(3) };
             assert_eq!(obstacle(&backend, before).is_none(), is_ready, "{backend:?}");
         }
     }

@@ -128,7 +128,10 @@ impl Actions<'_> {
         value: OverrideValue,
     ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         let lasts = validated_duration(order.for_ms, "for_ms")?;
-        let deadline = validated_duration(order.deadline_ms, "deadline_ms")?;
+        let deadline = match order.deadline_ms {
+            Some(0) => Some(Duration::ZERO),
+            other => validated_duration(other, "deadline_ms")?,
+        };
         let is_late = lasts.zip(deadline).is_some_and(|(lasts, deadline)| deadline >= lasts);
         refuse_if(
             is_late,
@@ -175,9 +178,7 @@ impl Actions<'_> {
                     format!("host {host} now has weight {weight} in {services} services")
                 }
                 _ => {
-                    let until = deadline
-                        .map(|time| format!(" for {}", humantime::format_duration(time)))
-                        .unwrap_or_default();
+                    let fate = existing_connections(deadline);
                     let except = drain_exception(targets.iter().filter_map(|target| match target {
                         Target::Backends(service, _) => Some(*service),
                         Target::Member(_) => None,
@@ -198,7 +199,7 @@ impl Actions<'_> {
                         )
                     };
                     format!(
-                        "host {host} is draining in {services} services: no member sends it new connections{except}; existing ones continue{until}{switchover}"
+                        "host {host} is draining in {services} services: no member sends it new connections{except}; existing ones {fate}{switchover}"
                     )
                 }
             };
@@ -243,14 +244,13 @@ impl Actions<'_> {
                         service.name
                     ),
                     _ if has_server => {
-                        let until = deadline.map(|time| format!(" for {}", humantime::format_duration(time)));
                         format!(
                             "{name} is draining: its VIPs are moving to other members, and its server gets no new \
-                             connections{}; existing ones continue{}",
+                             connections{}; existing ones {}",
                             drain_exception(
                                 self.services.iter().filter(|service| service.server_of(*id).is_some())
                             ),
-                            until.unwrap_or_default()
+                            existing_connections(deadline)
                         )
                     }
                     _ => format!("{name} is draining: its connections are moving to other members"),
@@ -296,13 +296,16 @@ impl Actions<'_> {
                     ),
                     _ => {
                         let deadline_effect = deadline_effect(service.protocol);
-                        let then = deadline.map(|time| {
-                            format!(" for {}, and then {deadline_effect}", humantime::format_duration(time))
-                        });
+                        let fate = match deadline {
+                            None => existing_connections(None),
+                            Some(Duration::ZERO) => format!("{deadline_effect} now"),
+                            Some(_) => {
+                                format!("{}, and then {deadline_effect}", existing_connections(deadline))
+                            }
+                        };
                         format!(
-                            "{name} is draining: no member sends it new connections{}; existing ones continue{}",
+                            "{name} is draining: no member sends it new connections{}; existing ones {fate}",
                             drain_exception([*service]),
-                            then.unwrap_or_default()
                         )
                     }
                 }
@@ -424,9 +427,14 @@ impl Actions<'_> {
         };
         let are_last =
             if backends.len() == 1 { "is the last usable backend" } else { "are the last usable backends" };
+        let advice = if service.is_primary_only() && has_other(false) {
+            "; to take the primary out, first switch the database over to a replica"
+        } else {
+            ""
+        };
         Err(Refusal::forcible(
             format!(
-                "{} {are_last} of service {} ({why}), so nothing was changed",
+                "{} {are_last} of service {} ({why}), so nothing was changed{advice}",
                 names(backends),
                 service.name
             ),
@@ -556,6 +564,15 @@ fn validated_duration(ms: Option<u64>, field: &'static str) -> Result<Option<Dur
         "the duration must be greater than zero and at most one year",
     )?;
     Ok(time)
+}
+
+/// Describes what a drain with this deadline does to the open connections.
+fn existing_connections(deadline: Option<Duration>) -> String {
+    match deadline {
+        None => "continue".to_owned(),
+        Some(Duration::ZERO) => "end now".to_owned(),
+        Some(time) => format!("continue for {}", humantime::format_duration(time)),
+    }
 }
 
 /// Describes what happens to a backend's connections at its drain deadline.

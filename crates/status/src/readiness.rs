@@ -144,7 +144,9 @@ impl Readiness {
         let mut reasons = Vec::new();
         let state = self.state(status);
         let active = state == Some(MemberState::Active);
-        if !active {
+        if state == Some(MemberState::Leaving) {
+            reasons.push("this member is leaving".to_owned());
+        } else if !active {
             let awaited = if state == Some(MemberState::Joining) {
                 awaited(&status.view, self.local)
             } else {

@@ -320,6 +320,7 @@ impl AdminSource for Fake {
                     down_since_ms: Some(1_700_000_000_000),
                     check_ms: Some(1.5),
                     checks_passed: Some(3),
+                    checks_denied: None,
                     ejected: false,
                     slow_start_percent: None,
                     pinned_clients: None,

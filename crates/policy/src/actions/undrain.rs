@@ -1,6 +1,6 @@
 //! Validates an operator's undrain, and turns it into overrides.
 
-use phalanx_admin::{Done, Order, Refusal};
+use phalanx_admin::{Done, KeptDrain, Order, Refusal};
 use phalanx_config::{OnRecovery, counted};
 use phalanx_control::overrides::{Cause, OverrideRequest, OverrideValue, ReplacedWeight, Subject, operator};
 use phalanx_findings::named;
@@ -135,10 +135,15 @@ impl Actions<'_> {
         let mut requests = Vec::new();
         let mut warnings = Vec::new();
         let mut weights = Vec::new();
+        let mut kept_drains = Vec::new();
         for subject in subjects {
             let Some(set) = overrides.get(self.now, &subject) else { continue };
             if let Some(kept) = self.drain_to_keep(order, &subject) {
                 warnings.push(self.warn_of_kept_drain(&subject, kept));
+                if let Subject::Backend(key, backend) = subject {
+                    let service = overrides.service_name(key).to_owned();
+                    kept_drains.push(KeptDrain { service, backend: backend.to_string() });
+                }
                 continue;
             }
             if self.stays_on_standby(&subject) {
@@ -163,7 +168,15 @@ impl Actions<'_> {
         };
         let done =
             format!("host {host}: {} cleared; {rest}", counted(requests.len(), "override", "overrides"));
-        (requests, Done { done, warnings: phalanx_config::first(warnings.into_iter()), ..Done::default() })
+        (
+            requests,
+            Done {
+                done,
+                warnings: phalanx_config::first(warnings.into_iter()),
+                kept_drains,
+                ..Done::default()
+            },
+        )
     }
 
     /// Returns the request that undrains `subject`.

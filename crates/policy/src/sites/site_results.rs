@@ -138,6 +138,7 @@ pub fn add_service(own: &mut ServiceStatus, other: &ServiceStatus, is_foreign: b
             ours.down_since_ms = theirs.down_since_ms;
             ours.check_ms = theirs.check_ms;
             ours.checks_passed = theirs.checks_passed;
+            ours.checks_denied = theirs.checks_denied;
             ours.slow_start_percent = ours.slow_start_percent.or(theirs.slow_start_percent);
         }
     }

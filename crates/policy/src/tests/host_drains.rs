@@ -99,6 +99,15 @@ fn drain_of_another_author_is_kept_only_on_request() {
 }
 
 #[test]
+fn deadline_of_zero_resets_at_once() {
+    for (deadline_ms, is_resetting) in [(0, true), (1_000, false)] {
+        let mut cluster = Cluster::new("...", ".");
+        cluster.drain(&Order { deadline_ms: Some(deadline_ms), ..first_host() });
+        assert_eq!(cluster.in_force().expect("a drain").is_resetting(cluster.now), is_resetting);
+    }
+}
+
+#[test]
 fn kept_drain_does_not_expire_during_the_deployment() {
     let mut cluster = Cluster::new("...", ".");
     cluster.drain(&Order { for_ms: Some(4_000), author: "alice".to_owned(), ..first_backend() });

@@ -1,6 +1,6 @@
 //! Drains and undrains of a primary that has a spare.
 
-use phalanx_config::OnMove;
+use phalanx_config::{DatabaseRole, OnMove};
 
 use super::*;
 use OnRecovery::{Auto, Manual, Stay};
@@ -65,6 +65,24 @@ fn undrain_moves_the_writes_back_only_if_on_recovery_allows_it() {
             database(backends, on_recovery, OnMove::Reset).actions().prepare_undrain(&order).unwrap();
         let found = requests.first().map(|request| (request.value, &*request.author));
         assert_eq!(found, expected, "{backends} {on_recovery:?} {order:?}");
+    }
+}
+
+#[test]
+fn undrain_of_a_host_lists_the_drain_that_it_keeps() {
+    for (on_recovery, expected) in [(Manual, vec![backend(0).to_string()]), (Auto, Vec::new())] {
+        let (_, done) =
+            database("d.", on_recovery, OnMove::Reset).actions().prepare_undrain(&of_host(0)).unwrap();
+        assert_eq!(Vec::from_iter(done.kept_drains.into_iter().map(|kept| kept.backend)), expected);
+    }
+}
+
+#[test]
+fn refusal_to_drain_an_elected_primary_advises_a_switchover() {
+    for role in [Some(DatabaseRole::Primary), None] {
+        let cluster = Cluster::with(".x", ".", |service| service.role = role);
+        let refusal = cluster.actions().prepare_drain(&of_host(0), Vec::new).unwrap_err();
+        assert_eq!(format!("{refusal:?}").contains("switch the database over"), role.is_some());
     }
 }
 

@@ -138,6 +138,7 @@ async fn forecast(counter: Arc<Counter>, rehearsal: Rehearsal) -> Done {
         done: format!("dry run, nothing was changed: {text}"),
         warnings,
         rebalance: None,
+        kept_drains: Vec::new(),
         forecast: Some(forecast),
         broken: None,
         changed: Some(false),

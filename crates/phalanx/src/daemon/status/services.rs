@@ -70,6 +70,7 @@ impl Source {
                         .get(&(key, id))
                         .and_then(|check| Some(check.last_duration?.as_micros() as f64 / 1000.0)),
                     checks_passed: checks.get(&(key, id)).map(|check| check.good),
+                    checks_denied: checks.get(&(key, id)).map(|check| check.denied),
                     ejected: status.is_ejected(service, backend),
                     slow_start_percent: status.slow_start.get(&(key, id)).copied(),
                     pinned_clients: service

@@ -173,7 +173,7 @@ codes! {
         "Stop keepalived or whatever has added the address, and delete it from the interface";
     /// See [a VIP that another program has](../operate/members.md#a-vip-that-another-program-has).
     VipSuspended = "vip_suspended" Warning raise_after 2
-        "Another program had a VIP on the interface of a starting member, so the site puts no service of that VIP in force"
+        "Another program had a VIP when a member started, so the site puts no service of that VIP in force"
         "To take the VIP, apply one of its services, or run `phalanx undrain --member` at that site";
     /// The problem is a warning if one has left the VIP to the other, and is then reported after 10 s.
     /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other). In JSON, `peer` is the other member.

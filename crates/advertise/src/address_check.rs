@@ -10,8 +10,8 @@ use std::net::IpAddr;
 use phalanx_config::{AddressRole, Config, PeerAddress, Placement, ServiceSpec, unlimited_arp_note};
 use phalanx_netlink::{Family, Mac, Netlink};
 
-use crate::l2_announcer::AddressProbe;
-use crate::{Advertiser, Placements, hooks};
+use crate::l2_announcer::{AddressProbe, senders_of_hellos};
+use crate::{Advertiser, ArpBudget, Placements, hooks};
 
 mod verdict;
 
@@ -55,11 +55,40 @@ impl AddressCheck {
         let survey = Survey { members, bgp_peers, routers: current.routers().collect(), ..Survey::default() };
         let mut check = Self { claims, survey, note: None };
         if !check.claims.is_empty()
-            && let Err(error) = check.examine(advertiser, file)
+            && let answered = check.answered_addresses(file, current.peer_answers_for_vips(file.member.id))
+            && let Err(error) = check.examine(file, advertiser.arp_budget(), answered)
         {
             check.survey.error = Some(format!("{error:#}"));
         }
         check
+    }
+
+    /// Returns the VIPs of the file's services for which another program answers, such as keepalived on a seed. It needs
+    /// no running member, and blocks while it probes them.
+    pub fn vips_of_other_programs(file: &Config) -> anyhow::Result<BTreeSet<IpAddr>> {
+        let mut claims = verdict::claims(&file.own_share(&file.services), |_| false);
+        claims.retain(|_, claim| claim.role == AddressRole::Vip);
+        let mut check = Self { claims, survey: Survey::default(), note: None };
+        let budget = ArpBudget::default();
+        budget.set_limit(file.member.arp_rate_limit);
+        check.examine(file, &budget, check.answered_addresses(file, false))?;
+
+        // A router with proxy ARP answers for any address.
+        let routers = check.survey.routers.clone();
+        let probe = AddressProbe::plan(
+            &mut Netlink::open()?,
+            &file.forwarder.interfaces,
+            routers,
+            &Placements::new(),
+        )?;
+        let mut others: BTreeSet<Mac> = check.survey.answers.values().flatten().copied().collect();
+        if !others.is_empty() {
+            let routers = probe.run(&budget, 0)?.answers.into_values().flatten();
+            check.survey.member_macs.extend(routers);
+            others.retain(|mac| !check.survey.member_macs.contains(mac));
+            check.survey.member_macs.extend(senders_of_hellos(&others)?);
+        }
+        Ok(verdict::answered_by_others(&check.claims, &check.survey))
     }
 
     /// Returns true if a host has answered, so that [`Self::report`] needs the peers' MAC addresses.
@@ -80,7 +109,12 @@ impl AddressCheck {
         AddressReport { note: self.note, ..verdict::judge(&self.claims, &self.survey) }
     }
 
-    fn examine(&mut self, advertiser: &Advertiser, file: &Config) -> anyhow::Result<()> {
+    fn examine(
+        &mut self,
+        file: &Config,
+        budget: &ArpBudget,
+        answered: BTreeSet<IpAddr>,
+    ) -> anyhow::Result<()> {
         let mut netlink = Netlink::open()?;
         for family in [Family::V4, Family::V6] {
             let hops = netlink.routes(family)?.into_iter().flat_map(|route| route.hops);
@@ -88,10 +122,8 @@ impl AddressCheck {
         }
         self.read_neighbours(&mut netlink)?;
 
-        let answered = self.answered_addresses(advertiser, file);
         let interfaces = &file.forwarder.interfaces;
         let probe = AddressProbe::plan(&mut netlink, interfaces, answered, &self.placements())?;
-        let budget = advertiser.arp_budget();
         let added = probe.links().filter(|(address, _)| address.is_ipv4()).count();
         if added > 0 {
             self.note = unlimited_arp_note(file.member.arp_rate_limit, budget.addresses() + added);
@@ -127,9 +159,8 @@ impl AddressCheck {
     }
 
     /// Returns the new addresses for which the cluster would answer ARP or NDP, if they are on-link.
-    fn answered_addresses(&self, advertiser: &Advertiser, file: &Config) -> BTreeSet<IpAddr> {
+    fn answered_addresses(&self, file: &Config, peer_answers: bool) -> BTreeSet<IpAddr> {
         let by_hook = hooks::advertised_by(&file.hooks);
-        let peer_answers = advertiser.current().peer_answers_for_vips(file.member.id);
         let is_answered = |address: &IpAddr, claim: &Claim| match claim.role {
             AddressRole::Gateway => file.member.advertise || peer_answers,
             _ if by_hook.contains(address) => false,

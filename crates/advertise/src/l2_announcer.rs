@@ -41,7 +41,7 @@ mod vip_query;
 mod warnings;
 mod worker;
 
-pub(crate) use address_probe::AddressProbe;
+pub(crate) use address_probe::{AddressProbe, senders_of_hellos};
 pub use host_settings_check::obstacles;
 pub use vip_query::VipQuery;
 use worker::{ThreadState, Worker};

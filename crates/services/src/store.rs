@@ -40,6 +40,7 @@ pub struct StateDirectory {
     cluster: String,
     /// The directory, open and locked against other members on this host, or why it is unusable.
     directory: Result<File, String>,
+    was_empty: bool,
     is_volatile: bool,
     writes: Mutex<Writes>,
     reporter: Reporter,
@@ -72,8 +73,10 @@ impl StateDirectory {
         let file_system = directory.as_ref().ok().and_then(|directory| rustix::fs::fstatfs(directory).ok());
         let is_volatile =
             file_system.is_some_and(|file_system| IN_MEMORY.contains(&(file_system.f_type as u32)));
+        let was_empty = fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_none());
         Some(Arc::new(Self {
             path,
+            was_empty,
             cluster: config.cluster.name.clone(),
             directory,
             is_volatile,
@@ -89,6 +92,11 @@ impl StateDirectory {
         self.directory.is_err()
             || !writes.errors.is_empty()
             || writes.began.values().any(|at| at.elapsed() >= HUNG_AFTER)
+    }
+
+    /// Returns true if the directory was empty when it was opened, as at a member's first start.
+    pub const fn was_empty(&self) -> bool {
+        self.was_empty
     }
 
     /// Returns true if the directory is in memory, so that a reboot empties it.

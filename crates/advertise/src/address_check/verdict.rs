@@ -106,6 +106,15 @@ pub(super) fn excused_hosts(claims: &BTreeMap<IpAddr, Claim>, survey: &Survey) -
     answered.flat_map(|(address, claim)| claim.excused_hosts(*address, survey)).collect()
 }
 
+/// Returns the addresses for which a host has answered that may not have them.
+pub(super) fn answered_by_others(claims: &BTreeMap<IpAddr, Claim>, survey: &Survey) -> BTreeSet<IpAddr> {
+    let is_taken = |address: &IpAddr| {
+        let owner = claims.get(address).and_then(|claim| claim.owner(*address, survey));
+        matches!(owner, Some(Owner::Certain(_)))
+    };
+    survey.answers.keys().copied().filter(is_taken).collect()
+}
+
 pub(super) fn judge(claims: &BTreeMap<IpAddr, Claim>, survey: &Survey) -> AddressReport {
     let mut report = AddressReport::default();
     // The addresses of a source prefix share a sentence.

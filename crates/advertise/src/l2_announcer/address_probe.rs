@@ -1,12 +1,13 @@
 //! Asks the LAN once who has some addresses, without changing any neighbour's entry for them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use phalanx_netlink::{DiscoverySocket, FrameSender, Mac, Netlink};
 
+use super::hello_frame::{Hello, MAGIC};
 use super::packets;
 use super::responder::{BURST, BURST_INTERVAL};
 use super::vip_interfaces::{self, Segment};
@@ -17,6 +18,8 @@ use crate::arp_budget::{ArpBudget, Priority};
 const REPLY_TIME: Duration = Duration::from_millis(200);
 /// No probe is sent after this time, so that a low `member.arp_rate_limit` does not hold up a large change.
 const TIME_LIMIT: Duration = Duration::from_secs(10);
+/// A running member sends three hellos in this time.
+const HELLO_TIME: Duration = Duration::from_millis(1600);
 /// The longest reply is an advertisement with options.
 const PACKET_BYTES: usize = 512;
 /// The most hosts remembered for one address, because any host can send replies.
@@ -32,6 +35,29 @@ pub(crate) struct Found {
     pub(crate) answers: BTreeMap<IpAddr, BTreeSet<Mac>>,
     /// The addresses for which no probe could be sent.
     pub(crate) unprobed: BTreeSet<IpAddr>,
+}
+
+/// Returns those of `hosts` that are running members of any cluster. Blocks until each has sent a hello, or would have.
+pub(crate) fn senders_of_hellos(hosts: &BTreeSet<Mac>) -> std::io::Result<BTreeSet<Mac>> {
+    let socket = DiscoverySocket::open()?;
+    // The filter passes hellos only if it selects an address.
+    socket.select(&BTreeSet::from([Ipv4Addr::BROADCAST.into()]), MAGIC)?;
+    let end = Instant::now() + HELLO_TIME;
+    let mut buffer = [0; PACKET_BYTES];
+    let mut senders = BTreeSet::new();
+    while senders != *hosts
+        && let Some(rest) = end.checked_duration_since(Instant::now())
+    {
+        let Some(received) = socket.receive(&mut buffer) else {
+            socket.wait(&[], rest)?;
+            continue;
+        };
+        let is_hello = Hello::parse(&buffer[..received.length.min(PACKET_BYTES)]).is_some();
+        if is_hello && hosts.contains(&received.from) {
+            senders.insert(received.from);
+        }
+    }
+    Ok(senders)
 }
 
 impl AddressProbe {

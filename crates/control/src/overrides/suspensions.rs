@@ -15,7 +15,7 @@ pub enum Suspension {
     Site,
     /// This member has retired, and puts no service in force.
     Member(u32),
-    /// Another program had this VIP on a starting member's interface, so no member puts its services in force.
+    /// Another program had this VIP when a member started, so no member puts its services in force.
     Vip(IpAddr),
 }
 

@@ -122,7 +122,7 @@ async fn run_forwarder(
     alarm: &Alarm,
 ) -> anyhow::Result<Ended> {
     let identity = Identity::generate()?;
-    let suspensions = control::Suspensions::at_start(&file, &stored.overrides, &stored.problems);
+    let suspensions = control::Suspensions::at_start(&file, &stored);
     let obeys_firewall = file.forwarder.bypass_firewall != BypassFirewall::All;
     if obeys_firewall {
         firewall::check_kernel()?;

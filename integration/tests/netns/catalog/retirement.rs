@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use phalanx_integration::{Site, ip, until};
+use phalanx_integration::{Site, ip, text, until};
 
 use super::{document, exported, with_catalog};
 
@@ -103,4 +103,32 @@ fn vip_of_another_program_is_taken_only_on_request_or_if_a_peer_serves_it() {
 
     site.run_ok(2, &["apply", &document(&site, &[1, 2])]);
     assert_eq!(site.backends_in_use(), [1, 2].into());
+}
+
+#[test]
+fn first_start_takes_no_vip_from_a_host_without_a_member() {
+    let mut site = Site::builder(2).on_link().state_dirs().build();
+    site.file.member_lines = "answer_arp = true".to_owned();
+    let assign = |verb| format!("address {verb} {} dev eth0", site.vip(80).ip());
+    let (add, delete) = (assign("add"), assign("delete"));
+    site.ids().for_each(|id| site.configure(id, &site.web()));
+
+    // keepalived's master is member 2's machine.
+    ip(&site.host(2).netns, &add);
+    site.spawn(1);
+    until("the VIP is suspended", || site.problem_codes().contains("vip_suspended"));
+    assert!(!has_services(&site, 1));
+    let reload = site.phalanx(1, &["reload"]);
+    assert!(text(&reload.stderr).contains("service web is still not in force"), "{reload:?}");
+
+    ip(&site.host(2).netns, &delete);
+    until("the member has joined", || site.ask(1, "/v1/members")["members"][0]["state"] == "active");
+    site.run_ok(1, &["undrain", "--member", "1"]);
+    until("the member advertises the VIP", || site.log(1).contains("VIP advertised"));
+
+    // A member's answer is no alarm.
+    site.spawn(2);
+    site.until_settled();
+    let started = site.log(2).lines().find(|line| line.contains("services=")).map(str::to_owned);
+    assert!(started.as_ref().is_some_and(|line| line.contains("services=1")), "{started:?}");
 }

@@ -5,11 +5,12 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use phalanx_admin::{Done, Order};
+use phalanx_advertise::AddressCheck;
 use phalanx_config::{Config, Environment as _, System};
-use phalanx_control::overrides::{Overrides, Suspended, Suspension};
+use phalanx_control::overrides::{Suspended, Suspension};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
-use phalanx_status::{Code, Problems, Reporter, Severity, Subject, condition, named};
+use phalanx_status::{Code, Reporter, Severity, Subject, condition, named};
 use tokio::sync::oneshot;
 
 use crate::daemon::control::ControlDriver;
@@ -17,11 +18,12 @@ use crate::daemon::operator_request::Reply;
 use crate::daemon::peer_rpc;
 use crate::daemon::policy::members::suspension;
 use crate::daemon::reconcile::NewSource;
+use crate::daemon::stored_state::StoredState;
 
 /// What a member needs to follow its site's suspensions.
 pub(in crate::daemon) struct Suspensions {
-    /// The addresses that the forwarding interfaces had at the start, and that are not known as VIPs. It is empty once
-    /// the member has joined.
+    /// The addresses that other programs had at the start, and that are not known as VIPs. It is empty once the member
+    /// has joined.
     assigned: BTreeSet<IpAddr>,
     /// What the member leaves out once its queued reloads are in force.
     pub(in crate::daemon) suspended: Suspended,
@@ -31,12 +33,19 @@ pub(in crate::daemon) struct Suspensions {
 }
 
 impl Suspensions {
-    /// Reads the host's interfaces, and combines them with the stored suspensions.
-    pub(in crate::daemon) fn at_start(file: &Config, stored: &Overrides, problems: &Problems) -> Self {
-        let assigned = assigned_addresses(file);
-        let set: Vec<Suspension> = stored.suspensions(&file.member.site).collect();
+    /// Looks for other programs' addresses, and combines them with the stored suspensions. Blocks at a member's first start.
+    pub(in crate::daemon) fn at_start(file: &Config, stored: &StoredState) -> Self {
+        let mut assigned = assigned_addresses(file);
+        // At a later start, a host that has taken the VIP by mistake must not keep an unattended member from serving.
+        if stored.directory.as_ref().is_some_and(|directory| directory.was_empty()) {
+            match AddressCheck::vips_of_other_programs(file) {
+                Ok(vips) => assigned.extend(vips),
+                Err(error) => tracing::warn!(%error, "cannot test whether the VIPs are in use"),
+            }
+        }
+        let set: Vec<Suspension> = stored.overrides.suspensions(&file.member.site).collect();
         let suspended = suspension::suspended(file.member.id, &set, &assigned, None);
-        Self { assigned, suspended, reload: None, reporter: problems.reporter() }
+        Self { assigned, suspended, reload: None, reporter: stored.problems.reporter() }
     }
 }
 
@@ -118,7 +127,7 @@ impl ControlDriver {
         } else {
             let suspended = |vip: &IpAddr| {
                 let detail = format!(
-                    "another program had {vip} on an interface when a member started, so this site puts no service of \
+                    "another program had {vip} when a member started, so this site puts no service of \
                      that VIP in force; to take it, apply one of its services, or run `phalanx undrain --member {member}`{refusal}"
                 );
                 condition!((Code::VipSuspended, Subject::vip(*vip)), Severity::Warning, "VIP is suspended", detail, %vip)

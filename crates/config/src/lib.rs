@@ -78,7 +78,9 @@ pub use model::restart_required::is_reloadable;
 pub use model::role_check::PATRONI_PORT;
 pub use model::row_rules::conflict_with_rows;
 pub use model::run_as::RunAs;
-pub use model::secrets::{NOT_SHOWN, REQUEST_FIELDS, may_be_secret, shown_program, without_repeated};
+pub use model::secrets::{
+    NOT_SHOWN, REQUEST_FIELDS, has_credentials, may_be_secret, shown_program, without_repeated,
+};
 pub use model::server_name::server_name;
 pub use model::service_settings::{ServiceDefinition, ServiceSpec};
 pub use model::service_spec::{

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use phalanx_admin::{BackendChange, ChangeKind, FieldChange, ServiceChange};
 use phalanx_catalog::{Author, Catalog, Definition};
-use phalanx_config::{NOT_SHOWN, REQUEST_FIELDS, may_be_secret};
+use phalanx_config::{NOT_SHOWN, REQUEST_FIELDS, has_credentials, may_be_secret};
 use serde_json::Value;
 
 use crate::applied::SPARE_ORDER;
@@ -122,7 +122,8 @@ fn fields(old: &str, new: &str, except: &[&str]) -> Vec<FieldChange> {
 fn shown(field: &str, value: &str) -> String {
     let is_request = field.strip_prefix("health.").is_some_and(|field| REQUEST_FIELDS.contains(&field));
     let is_public = || serde_json::from_str::<String>(value).is_ok_and(|text| !may_be_secret(&text));
-    if is_request && !is_public() { format!("\"{NOT_SHOWN}\"") } else { value.to_owned() }
+    let is_secret = is_request && !is_public() || field == "health.host" && has_credentials(value);
+    if is_secret { format!("\"{NOT_SHOWN}\"") } else { value.to_owned() }
 }
 
 /// Removes the secrets from a stored event's [`summary`], which has them if version 0.9 or an earlier one wrote it.

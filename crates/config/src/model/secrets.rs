@@ -32,6 +32,11 @@ pub fn may_be_secret(request: &str) -> bool {
     })
 }
 
+/// Returns true if a check's `host` was copied from a URL with a user and a password.
+pub fn has_credentials(host: &str) -> bool {
+    host.contains('@')
+}
+
 /// Returns `reply` without the secrets of a path or of a script's arguments, which a server or the script may repeat.
 pub fn without_repeated<'a>(reply: &str, request: impl IntoIterator<Item = &'a str>) -> String {
     let words = request.into_iter().flat_map(arguments_in);
@@ -69,7 +74,12 @@ impl ServiceDefinition {
     /// Replaces the secrets of the service's checks with [`NOT_SHOWN`].
     pub fn hide_secrets(&mut self) {
         let of_backends = self.backend.iter_mut().filter_map(|backend| backend.health.as_mut());
-        for HealthDefinition { path, send, send_hex, command, .. } in of_backends.chain(&mut self.health) {
+        for HealthDefinition { host, path, send, send_hex, command, .. } in
+            of_backends.chain(&mut self.health)
+        {
+            if let Some(host) = host.as_mut().filter(|host| has_credentials(host)) {
+                *host = NOT_SHOWN.to_owned();
+            }
             let is_argument = |(index, word): &(usize, &mut String)| *index > 0 || word.contains(' ');
             let arguments =
                 command.iter_mut().flatten().enumerate().filter(is_argument).map(|(_, word)| word);

@@ -109,7 +109,7 @@ pub(super) fn read(
     Ok(Probe { settings, connect, secret })
 }
 
-pub(super) const HAS_PASSWORD: &str = "its check seems to have a password, which the admin API would show: use a script check, or replace a variable that is no password with its value";
+pub(super) const HAS_PASSWORD: &str = "its check seems to have a password, which the import does not copy: write the check by hand, or replace a variable that is no password with its value";
 
 /// Notes the words of a check's line that the conversion skips.
 fn note_minor_words(line: &Line, notes: &mut Notes) {

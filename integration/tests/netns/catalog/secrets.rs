@@ -1,6 +1,6 @@
 //! The passwords and tokens of health checks reach only callers who may write.
 
-use phalanx_integration::{Site, text};
+use phalanx_integration::{Site, stdout_of, text};
 
 const SECRET: &str = "hunter2";
 
@@ -41,6 +41,14 @@ fn secret_of_a_check_is_in_no_log_and_no_readers_response() {
     assert!(apply(&format!("?token={SECRET}"), &format!("AUTH {SECRET}")));
     assert_hidden();
     assert_eq!(site.run_ok(2, &["export"]).matches(SECRET).count(), 2, "a writer gets both");
+
+    // Root's export needs no option, although the default listener is read-only.
+    let mut export = std::process::Command::new(phalanx_integration::program());
+    export.arg("export").env("PHALANX_SOCKET", site.member(2).socket());
+    assert_eq!(stdout_of(&site.host(2).netns, &mut export).matches(SECRET).count(), 2);
+
+    assert!(apply(&format!("', host = 'admin:{SECRET}@example.org"), "PING"));
+    assert_hidden();
 
     assert!(!apply(&format!("?token={SECRET} x"), "PING"), "a path has no spaces");
     assert!(!apply("", "(not shown)"), "a reader's export is no backup");

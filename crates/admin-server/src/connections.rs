@@ -11,6 +11,7 @@ use hyper_util::service::TowerToHyperService;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
+use tokio_io_timeout::TimeoutWriter;
 
 use crate::listeners::{Client, Listener};
 
@@ -19,7 +20,7 @@ use crate::listeners::{Client, Listener};
 /// connections affects no other client.
 const MAX_CONNECTIONS: usize = 64;
 
-/// A connection that sends no request, or does not complete its TLS handshake, for this long is closed.
+/// A connection that sends no request, reads none of its response, or does not complete its TLS handshake for this long is closed.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long input is discarded after the last response. Closing at once would reset a client that is still sending a
@@ -39,7 +40,7 @@ struct Connection {
     activity: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// Serves connections until the sender of `stopped` is dropped. Closes those that send no request for `idle_timeout`.
+/// Serves connections until the sender of `stopped` is dropped. Closes those that are silent or stalled for `idle_timeout`.
 pub(crate) async fn serve<L: Listener>(
     listener: L,
     idle_timeout: Duration,
@@ -105,11 +106,14 @@ async fn serve_client(
         }
     });
     {
+        // A response holds its memory until the client has read it.
+        let mut stream = TimeoutWriter::new(&mut stream);
+        stream.set_timeout(Some(idle_timeout));
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
             .half_close(allows_half_close)
             .header_read_timeout(idle_timeout)
-            .serve_connection(TokioIo::new(&mut stream), service);
+            .serve_connection(TokioIo::new(Box::pin(stream)), service);
         tokio::pin!(connection);
         tokio::select! {
             result = connection.as_mut() => if result.is_err() { return },

@@ -15,6 +15,8 @@ use crate::credentials::tests::valid_files;
 use crate::listeners::{Pollers, Stream, Tcp, Unix};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// More than the sockets' buffers hold.
+const LARGE: usize = 64 << 20;
 
 thread_local! {
     /// Set when the server has begun to handle `/late`. A test's server runs on the test's thread.
@@ -34,6 +36,7 @@ async fn server(idle_timeout: Duration, credentials: Option<Credentials>) -> (So
     });
     let plain = Router::new().route("/", get(async || "plain")).route("/late", late);
     let plain = plain.route("/refuse", post(async || (StatusCode::PAYLOAD_TOO_LARGE, "refused")));
+    let plain = plain.route("/large", get(async || vec![b'x'; LARGE]));
     let tls = credentials.map(|credentials| (credentials, Router::new().route("/", get(async || "secure"))));
     tokio::spawn(serve(Tcp { listener, plain, tls }, idle_timeout, stopped));
     (address, stop)
@@ -94,6 +97,20 @@ async fn long_request_outlasts_the_idle_timeout_and_is_answered_at_shutdown() {
     assert_eq!(body_at_close(idle).await, "plain");
     drop(stop);
     assert_eq!(body_at_close(late).await, "late");
+}
+
+#[tokio::test]
+async fn response_that_is_not_read_is_abandoned() {
+    const IDLE: Duration = Duration::from_millis(500);
+    let (address, _stop) = server(IDLE, None).await;
+    for (pause, is_complete) in [(Duration::ZERO, true), (4 * IDLE, false)] {
+        let mut stream = connect(address).await;
+        send_get(&mut stream, "/large").await;
+        stream.readable().await.unwrap();
+        tokio::time::sleep(pause).await;
+        let received = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.unwrap();
+        assert_eq!(received > LARGE as u64, is_complete, "{received} bytes after {pause:?}");
+    }
 }
 
 #[tokio::test]

@@ -55,6 +55,8 @@ const ACK: &str = "ip4 10.128.0.0>192.0.2.1 tcp 16384>80 A len=10";
 const SYN: &str = "ip4 10.128.0.0>192.0.2.1 tcp 16384>80 S len=10";
 /// The reply of the NAT backend.
 const REPLY: &str = "ip4 10.0.2.21>10.128.0.0 tcp 8080>16384 A len=10";
+/// Its reply with source NAT.
+const SOURCE_REPLY: &str = "ip4 10.0.2.21>10.0.3.1 tcp 8080>16384 A len=10";
 /// The ACK inside a hand-off from another member.
 const HANDED: &str = "ip4 10.0.0.2>10.0.0.1 handoff 6081 {ip4 10.128.0.0>192.0.2.1 tcp 16384>80 A len=10}";
 const HANDED_SYN: &str =
@@ -185,6 +187,10 @@ const CASES: &[Case] = &[
         M1,
         NAT_TARGET,
     ),
+    run("source NAT request", Subject::Snat, ACK, ONE).beside("hit", ONE, None),
+    run("source NAT request", Subject::Snat, ACK, K64).beside("hit", K64, None),
+    run("source NAT reply", Subject::Snat, SOURCE_REPLY, ONE).beside("hit", ONE, None),
+    run("source NAT reply", Subject::Snat, SOURCE_REPLY, K64).in_use(K64).beside("hit", K64, None),
     run("NAT and ranges in other services", Subject::Mixed, ACK, ONE).beside("hit", ONE, None),
     run("hit, port range", Subject::Range, ACK, ONE).beside("hit", ONE, None),
     run("hand-off out", Subject::Out, ACK, ONE).beside("minimal", ONE, None),
@@ -291,13 +297,13 @@ fn not_permitted(error: &(dyn Error + 'static)) -> bool {
     matches!(error.downcast_ref(), Some(ProgramError::SyscallError(call)) if call.io_error.kind() == ErrorKind::PermissionDenied)
 }
 
-/// Returns the test run cases whose name starts with `name`, and their references.
+/// Returns the test run cases whose name contains `name`, and their references.
 fn only(name: &str) -> Vec<Case> {
     let test_runs = || CASES.iter().copied().filter(|case| !case.live);
     let mut needed = vec![("harness alone", ONE), ("harness alone, handed off", ONE)];
     // A reference may have a reference of its own, which comes earlier in the list.
     for case in test_runs().rev() {
-        if case.name.starts_with(name) || needed.contains(&(case.name, case.flows)) {
+        if case.name.contains(name) || needed.contains(&(case.name, case.flows)) {
             needed.push((case.name, case.flows));
             needed.extend(case.reference.map(|(reference, flows, _)| (reference, flows)));
         }
@@ -348,11 +354,20 @@ impl TestInput {
 fn test_input(testbed: &Testbed, case: &Case) -> Result<TestInput> {
     let bytes = frame(case.line);
     let new = case.is_syn();
+    let (source, port_bits) = match case.line {
+        // SYNs come from addresses that have no recorded flows.
+        _ if new => (testbed::NEW_CLIENTS, 8_u32),
+        // The cost of a reply depends on the number of clients, so each flow has its own.
+        REPLY => (testbed::CLIENTS, 0),
+        SOURCE_REPLY => (testbed::SOURCES + 1, testbed::SOURCE_PORT_BITS),
+        _ if case.subject == Subject::Snat => (testbed::SNAT_CLIENTS, 8),
+        _ => (testbed::CLIENTS, 8),
+    };
     let mut config = Config {
         mask: (1 << case.flows) - 1,
         length: u32::try_from(bytes.len())?,
-        // SYNs come from addresses that have no recorded flows.
-        source: if new { testbed::NEW_CLIENTS } else { testbed::CLIENTS },
+        source,
+        port_bits: port_bits.into(),
         target: case.subject as u32,
         interface: testbed.near(case.subject),
         ..Config::default()
@@ -389,7 +404,7 @@ fn measure(testbed: &mut Testbed, case: &Case) -> Result<Measured> {
     // The guard measures the rate in every case, as it does by default.
     testbed.set_syn_flood_rate(if case.flood { 1 } else { u32::MAX });
     let name = match (case.live, case.handed_off()) {
-        (false, false) if case.line == REPLY => "harness_reply",
+        (false, false) if [REPLY, SOURCE_REPLY].contains(&case.line) => "harness_reply",
         (false, false) => "harness",
         (false, true) => "harness_in",
         (true, false) => "generate",

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,10 +13,12 @@ use aya::programs::xdp::XdpMode;
 use aya::programs::{ProgramFd, ProgramInfo, Xdp};
 use aya::{Ebpf, Pod};
 use phalanx_flow::member::Liveness;
+use phalanx_flow::nat::Endpoint;
+use phalanx_flow::source_nat::{SourceKey, number_of};
 use phalanx_flow::{
     BackendId, BackendIndex, FlowFlags, FlowKey, FlowState, MemberId, MemberSlot, Method, Record, Row,
 };
-use phalanx_forwarder::engine::TableLimits;
+use phalanx_forwarder::engine::{SourceIndex as _, TableLimits};
 use phalanx_forwarder::{
     FlowTable as _, Forwarder as _, NatReply, Plan, PlanBackend, PlanMember, Slots, Upserted,
 };
@@ -33,9 +35,13 @@ use crate::contender::Contender;
 pub(crate) static OBJECT: &[u8] =
     aya::include_bytes_aligned!("../../../crates/forwarder-xdp/phalanx-xdp-bench.o");
 
-/// The first source address of the recorded flows, and that of new flows.
+/// The first source address of the recorded flows, of those with source NAT, and of new flows.
 pub(crate) const CLIENTS: u32 = 0x0a80_0000;
+pub(crate) const SNAT_CLIENTS: u32 = 0x0b00_0000;
 pub(crate) const NEW_CLIENTS: u32 = 0x0ac0_0000;
+/// The first address of the source prefix, and the number of flows at each of the next ones, as an exponent of two.
+pub(crate) const SOURCES: u32 = 0x0a00_0300;
+pub(crate) const SOURCE_PORT_BITS: u32 = 14;
 /// The number of flows in the large flow table and in the minimal program's table.
 const MANY: u32 = 1 << 20;
 /// The number of flows in the small flow tables.
@@ -66,9 +72,11 @@ pub(crate) enum Subject {
     Mixed = 9,
     /// Like `Owner` with fewer records, but the service has a port range.
     Range = 10,
+    /// Like `Nat`, with source NAT.
+    Snat = 11,
 }
 
-const SUBJECTS: [Subject; 11] = [
+const SUBJECTS: [Subject; 12] = [
     Subject::Finish,
     Subject::Reflect,
     Subject::Minimal,
@@ -80,6 +88,7 @@ const SUBJECTS: [Subject; 11] = [
     Subject::Nat,
     Subject::Mixed,
     Subject::Range,
+    Subject::Snat,
 ];
 
 // SAFETY: this is a `#[repr(C)]` struct of integers without padding.
@@ -113,7 +122,7 @@ impl Testbed {
         }
         let namespace = File::open("/proc/thread-self/ns/net")?;
         let pairs = create_veth_pairs()?;
-        route_clients(pairs[Subject::Nat as usize].1)?;
+        route_clients(pairs[Subject::Nat as usize].1, pairs[Subject::Snat as usize].1)?;
         let mut ebpf = Ebpf::load(OBJECT)?;
         for name in [
             "harness",
@@ -305,14 +314,23 @@ fn create_veth_pairs() -> Result<Vec<(u32, u32)>> {
     Ok(pairs)
 }
 
-/// Routes the clients through a gateway on this interface, for NAT replies.
-fn route_clients(interface: u32) -> Result<()> {
+/// Routes the clients through a gateway, for replies.
+fn route_clients(interface: u32, with_source_nat: u32) -> Result<()> {
     let mut netlink = Netlink::open()?;
-    let gateway = ip("10.0.0.254");
-    netlink.add_address(&Address { index: interface, address: ip(OUR_ADDRESS), prefix: 24 })?;
-    netlink.set_neighbour(interface, gateway, Mac(ROUTER_MAC))?;
-    netlink.add_route(&Route::new(IpAddr::V4(CLIENTS.into()), 9, vec![NextHop::via(interface, gateway)]))?;
-    Ok(std::fs::write(format!("/proc/sys/net/ipv4/conf/far{}/forwarding", Subject::Nat as u32), "1")?)
+    for (index, own, gateway, clients, subject) in [
+        (interface, OUR_ADDRESS, "10.0.0.254", CLIENTS, Subject::Nat),
+        (with_source_nat, "10.0.4.1", "10.0.4.254", SNAT_CLIENTS, Subject::Snat),
+    ] {
+        netlink.add_address(&Address { index, address: ip(own), prefix: 24 })?;
+        netlink.set_neighbour(index, ip(gateway), Mac(ROUTER_MAC))?;
+        netlink.add_route(&Route::new(
+            IpAddr::V4(clients.into()),
+            9,
+            vec![NextHop::via(index, ip(gateway))],
+        ))?;
+        std::fs::write(format!("/proc/sys/net/ipv4/conf/far{}/forwarding", subject as u32), "1")?;
+    }
+    Ok(())
 }
 
 /// Returns the source address and port of a recorded flow, as the harness generates them.
@@ -357,15 +375,21 @@ fn forwarder(subject: Subject, interface: u32, object: Option<PathBuf>) -> Resul
         Subject::Small => (plan(4, true), few, 0),
         Subject::Out => (plan(4, false), few, 0),
         Subject::Members3 => (plan(3, false), few, FEW),
-        Subject::Nat | Subject::Mixed | Subject::Range => (plan(4, true), TableLimits::default(), FEW),
+        Subject::Nat | Subject::Snat | Subject::Mixed | Subject::Range => {
+            (plan(4, true), TableLimits::default(), FEW)
+        }
         _ => (plan(64, false), few, FEW),
     };
     // This backend uses IPIP, like the minimal program.
     let mut backend = backends()[1];
     match subject {
-        Subject::Nat => backend = use_nat(&mut plan, 0),
+        Subject::Nat => backend = use_backend(&mut plan, 0, Method::Nat),
+        Subject::Snat => {
+            backend = use_backend(&mut plan, 0, Method::Snat);
+            plan.services[0].source = Some(format!("{}/29", Ipv4Addr::from(SOURCES)).parse()?);
+        }
         Subject::Mixed => {
-            use_nat(&mut plan, 1);
+            use_backend(&mut plan, 1, Method::Nat);
             plan.services[2].last_port = 100;
         }
         Subject::Range => (plan.services[0].port, plan.services[0].last_port) = (1, 80),
@@ -394,28 +418,44 @@ fn forwarder(subject: Subject, interface: u32, object: Option<PathBuf>) -> Resul
         if forwarder.upsert(&records).iter().any(|answer| *answer != Upserted::Applied) {
             return Err("the flow table rejected some flows".into());
         }
+        if subject == Subject::Snat {
+            // The harness cannot compute a flow's row, so each flow gets the source at which it sends that flow's replies.
+            for (number, record) in numbers.iter().zip(&records) {
+                let row = 0x4000 + (number % (1 << SOURCE_PORT_BITS)) as u16;
+                let backend = Endpoint { address: backend.address, port: backend.port };
+                forwarder.index(&SourceKey::new(backend, row, number_of(record.created_at)), &record.key);
+            }
+        }
     }
     Ok(forwarder)
 }
 
-/// Gives a service of the plan a NAT backend, and returns that.
-fn use_nat(plan: &mut Plan, service: usize) -> BackendId {
+/// Gives a service of the plan a backend with NAT or source NAT, and returns that.
+fn use_backend(plan: &mut Plan, service: usize, method: Method) -> BackendId {
     let address = SocketAddr::new(ip("10.0.2.21"), 8080);
-    let id = BackendId::new(address.ip(), Method::Nat, address.port());
+    let id = BackendId::new(address.ip(), method, address.port());
     let service = &mut plan.services[service];
     service.slots = Arc::new(Slots::all(BackendIndex(plan.backends.len() as u32)));
-    plan.nat_replies = Arc::new([NatReply { backend: address, service: service.key() }]);
+    if method == Method::Nat {
+        plan.nat_replies = Arc::new([NatReply { backend: address, service: service.key() }]);
+    }
     plan.backends.push(PlanBackend { id, source: ip(OUR_ADDRESS) });
     id
 }
 
 fn record(number: u32, backend: BackendId) -> Record {
-    let (address, port) = client(number);
+    let (mut address, port) = client(number);
+    let mut created_at = 1;
+    if backend.uses(Method::Snat) {
+        address += SNAT_CLIENTS - CLIENTS;
+        // The low bits are the source number.
+        created_at += u64::from(number >> SOURCE_PORT_BITS);
+    }
     let key = FlowKey::new(6, (IpAddr::V4(address.into()), port), (IpAddr::V4(SERVICE.into()), 80));
     Record {
         key: key.expect("same address family"),
         backend,
-        created_at: 1,
+        created_at,
         update: 0,
         state: FlowState::Established,
         flags: FlowFlags(FlowFlags::PROTECTED),

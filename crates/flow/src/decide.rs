@@ -9,6 +9,6 @@ mod fast_path;
 mod inputs;
 
 pub use decision::{Action, Decision, DropReason, HandOff, OUTCOMES, Outcome, Verdict};
-pub use fast_path::{Hit, NewFlow, hit, new_flow};
+pub use fast_path::{Hit, NewFlow, hit, new_flow, reply_hit};
 pub use inputs::{Admission, Arrival, Began, Choice, Local, Service, ServiceMatch, SourceTables, Tables};
 pub(crate) use inputs::{is_unreported, must_evict};

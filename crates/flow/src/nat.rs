@@ -87,6 +87,15 @@ impl ChecksumChange {
     pub const fn is_udp(self) -> bool {
         self.protocol != TCP
     }
+
+    #[inline(always)]
+    const fn and(self, other: Self) -> Self {
+        Self {
+            protocol: self.protocol,
+            pseudo_header: self.pseudo_header.and(other.pseudo_header),
+            transport_header: self.transport_header.and(other.transport_header),
+        }
+    }
 }
 
 /// Prepares a packet for its next hop: [`translate`], then [`forward_l2`]. After [`EncapError::TooBig`] and
@@ -106,6 +115,23 @@ pub fn forward<F: Frame>(
     forward_l2(frame, packet, mtu, link)
 }
 
+/// [`forward`] for source NAT, which replaces both sides. The checksum is updated once.
+#[inline(always)]
+pub fn forward_both<F: Frame>(
+    frame: &mut F,
+    packet: &Packet,
+    [source, destination]: [&Endpoint; 2],
+    checksum: Checksum,
+    mtu: u16,
+    link: &LinkHeader,
+) -> Result<(), EncapError> {
+    check_mtu_and_ttl(packet, mtu)?;
+    let first = write_endpoint(frame, packet, Side::Source, source)?;
+    let second = write_endpoint(frame, packet, Side::Destination, destination)?;
+    update_checksum(frame, packet, first.and(second), checksum)?;
+    forward_l2(frame, packet, mtu, link)
+}
+
 /// Replaces one side of a TCP or UDP packet by `to`, which must be of the packet's family. A later fragment has no
 /// ports, so only its address changes.
 ///
@@ -119,6 +145,18 @@ pub fn translate<F: Frame>(
     to: &Endpoint,
     checksum: Checksum,
 ) -> Result<(), EncapError> {
+    let change = write_endpoint(frame, packet, side, to)?;
+    update_checksum(frame, packet, change, checksum)
+}
+
+/// Does all of [`translate`] but the update of the TCP or UDP checksum, and returns the change of that.
+#[inline(always)]
+fn write_endpoint<F: Frame>(
+    frame: &mut F,
+    packet: &Packet,
+    side: Side,
+    to: &Endpoint,
+) -> Result<ChecksumChange, EncapError> {
     if !matches!(
         packet.kind,
         PacketKind::TcpSyn | PacketKind::Tcp { .. } | PacketKind::Datagram | PacketKind::LaterFragment
@@ -128,17 +166,27 @@ pub fn translate<F: Frame>(
     let (family, from) = (packet.key.family, side.of(&packet.key));
     let address = Change::of_address(family, &from.address, &to.address);
     write_address(frame, family, usize::from(packet.l3_offset), side, &to.address, address)?;
-    if matches!(packet.kind, PacketKind::LaterFragment) {
-        return Ok(());
+    if !matches!(packet.kind, PacketKind::LaterFragment) {
+        written(frame.write(usize::from(packet.l4_offset).wrapping_add(side.port_offset()), to.port))?;
     }
-    let l4 = usize::from(packet.l4_offset);
-    written(frame.write(l4.wrapping_add(side.port_offset()), to.port))?;
-    let at = l4.wrapping_add(checksum_offset(packet.key.protocol));
-    let change = ChecksumChange {
+    Ok(ChecksumChange {
         protocol: packet.key.protocol,
         pseudo_header: address,
         transport_header: Change::of_word(from.port, to.port),
-    };
+    })
+}
+
+#[inline(always)]
+fn update_checksum<F: Frame>(
+    frame: &mut F,
+    packet: &Packet,
+    change: ChecksumChange,
+    checksum: Checksum,
+) -> Result<(), EncapError> {
+    if matches!(packet.kind, PacketKind::LaterFragment) {
+        return Ok(());
+    }
+    let at = usize::from(packet.l4_offset).wrapping_add(checksum_offset(packet.key.protocol));
     written(frame.update_checksum(at, change, checksum))
 }
 

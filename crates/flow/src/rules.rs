@@ -26,6 +26,7 @@ pub use self::packet_context::PacketContext;
 pub(crate) use self::record_timestamp::first_timestamp;
 use self::select_rule::Step;
 pub use self::source_claim::{claim_source, drop_syn, needs_claim};
+pub(crate) use self::source_reply::has_destination;
 pub use self::source_reply::{gather_reply, may_be_reply, resolve_reply};
 use self::stage_results::Facts;
 use crate::decide::{Arrival, Decision, Tables};

@@ -11,6 +11,9 @@ use crate::{FlowKey, FlowSeed, Handshake, MemberId, Record, flow_hash};
 /// The ports below this one are privileged, and some servers trust them.
 const FIRST_PORT: u16 = 1 << 10;
 
+/// The position of an address's last byte in its little-endian number.
+const LAST_BYTE_SHIFT: u32 = u128::BITS - u8::BITS;
+
 /// The largest pool.
 pub const MAX_POOL_SIZE: u8 = 16;
 
@@ -59,8 +62,8 @@ impl SourcePool {
             return None;
         }
         let (offset, port) = if row < FIRST_PORT { (0, row | (number as u16) << 10) } else { (number, row) };
-        let mut address = self.first;
-        address[15] |= offset;
+        // In the kernel, an address of which a single byte changes would be handled byte by byte.
+        let address = (u128::from_le_bytes(self.first) | (offset as u128) << LAST_BYTE_SHIFT).to_le_bytes();
         Some(Endpoint { address, port: port.to_be_bytes() })
     }
 }
@@ -93,7 +96,9 @@ impl SourceKey {
     #[inline(always)]
     pub const fn of_reply(reply: &FlowKey, pool_size: u8) -> Option<Self> {
         let port = u16::from_be_bytes(reply.destination_port);
-        let (row, number) = match reply.destination[15] & pool_size.wrapping_sub(1) {
+        let (row, number) = match (u128::from_le_bytes(reply.destination) >> LAST_BYTE_SHIFT) as u8
+            & pool_size.wrapping_sub(1)
+        {
             0 => (port & (FIRST_PORT - 1), (port >> 10) as u8),
             offset => (port, offset),
         };

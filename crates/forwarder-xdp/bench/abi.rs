@@ -26,6 +26,8 @@ pub(crate) struct Config {
     pub(crate) interface: u32,
     /// 1 to use the flows in sequence instead of at random.
     pub(crate) in_order: u32,
+    /// The number of flows that share an address and differ in their port, as an exponent of two.
+    pub(crate) port_bits: u64,
 }
 
 /// A flow key of the minimal program, in network byte order.

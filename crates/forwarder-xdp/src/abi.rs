@@ -19,6 +19,8 @@ mod prefixes;
 mod programs;
 #[path = "abi/punted_packets.rs"]
 mod punted_packets;
+#[path = "abi/slots.rs"]
+mod slots;
 
 pub use counters::*;
 pub use firewall::*;
@@ -27,6 +29,7 @@ pub use nat::*;
 pub use prefixes::*;
 pub use programs::*;
 pub use punted_packets::*;
+pub use slots::*;
 
 /// The version of these layouts.
 pub const VERSION: u32 = 8;
@@ -45,12 +48,6 @@ pub const BACKEND_KEYS: u32 = PLANS * MAX_BACKENDS.next_multiple_of(BACKEND_RUN)
 pub const ROWS: u32 = 65_536;
 /// The number of blocks in `ROW_TABLE`: a current and a previous table for each of the two forwarding plans.
 pub const ROW_BLOCKS: u32 = 4;
-/// The number of hash slots in a block of `SLOT_BLOCKS`.
-pub const SLOTS: u32 = 65_536;
-/// The number of hash slots in an element of `SLOT_BLOCKS`. The kernel pads an array's elements to eight bytes.
-pub const SLOTS_PER_WORD: u32 = 4;
-/// The number of elements in a block of `SLOT_BLOCKS`.
-pub const BLOCK_WORDS: u32 = SLOTS / SLOTS_PER_WORD;
 /// A block number that means "none".
 pub const NO_BLOCK: u32 = u32::MAX;
 /// The value of [`Header::row_mask`] that selects rows by the CRC of the tuple.
@@ -81,18 +78,6 @@ pub type SynCopy = [u64; phalanx_flow::source_nat::SYN_COPY_BYTES / 8];
 pub const MAX_PEER_MACS: u32 = 4 * MAX_MEMBERS;
 /// The most addresses in `REMOTE_VIPS`. While the VIPs change, it has the old and the new ones.
 pub const MAX_REMOTE_VIPS: u32 = 4096;
-/// The bit that marks a hash slot whose backend has just changed, in the 32-bit form that [`pack_slot`] takes. The other
-/// bits hold the backend's index, or are all set if the slot has none.
-pub const REMAPPED: u32 = 1 << 31;
-/// The index in a packed hash slot that has no backend. It also masks the index; the remaining bit is [`REMAPPED`].
-pub const NO_BACKEND: u16 = 0x7fff;
-
-/// Converts a hash slot to the 16 bits that `SLOT_BLOCKS` stores.
-#[inline(always)]
-pub const fn pack_slot(slot: u32) -> u16 {
-    slot as u16 & NO_BACKEND | ((slot & REMAPPED) >> 16) as u16
-}
-
 /// Returns the key of a backend in `BACKENDS` and `BACKEND_NAMES`. The runs of the two forwarding plans alternate.
 #[inline(always)]
 pub const fn backend_key(plan: u32, index: u32) -> u32 {
@@ -354,6 +339,9 @@ pub struct Picks {
     pub backends: [u16; PICKS_PER_LIST],
 }
 
+/// The number of values that [`picks_key`] returns.
+pub const SERVICE_KEYS: u32 = PLANS * 2048;
+
 /// Returns the key in `PICKS` and `SOURCE_POOLS` of the service at this position of a forwarding plan.
 #[inline(always)]
 pub const fn picks_key(plan: u32, service: u32) -> u32 {
@@ -397,6 +385,16 @@ impl FrontService {
     /// An entry that matches no service, because its forwarding plan number is invalid.
     pub const EMPTY: Self =
         Self { address: [0; 16], rest: [0, 0, 0, u8::MAX], value: ServiceValue::ADDRESS_ONLY };
+}
+
+/// The [`FrontService::rest`] of an entry for eight source addresses, whose [`ServiceValue::index`] is the size of their pool.
+/// No service has it, because its forwarding plan number is invalid.
+pub const SOURCE_ADDRESSES: [u8; 4] = [0, 0, 0, 2];
+
+/// Returns the first of the eight source addresses that share an entry with this one. Both are words in memory order.
+#[inline(always)]
+pub const fn first_of_eight([first, second]: [u64; 2]) -> [u64; 2] {
+    [first, second & !7_u64.to_be()]
 }
 
 /// The number of entries per forwarding plan in `FRONT_SERVICES`.

@@ -53,10 +53,8 @@ impl Forwarder for XdpForwarder {
             return Err(InstallError::Inconsistent(format!("more than {} members", abi::MAX_MEMBERS)));
         }
         check_limits(self.hook, &plan)?;
-        if plan.services.len() > self.engine.plan().plan.services.len()
-            || !self.installed.load(Ordering::Relaxed)
-        {
-            self.ensure_slot_room(plan.services.len())?;
+        if self.adds_pages(&plan) || !self.installed.load(Ordering::Relaxed) {
+            self.ensure_slot_room(&plan)?;
         }
         // Hold the lock until the engine has the forwarding plan too, so that no other thread rewrites the previous one.
         let mut writer = lock(&self.writer);

@@ -240,13 +240,13 @@ impl XdpForwarder {
         }
         check_limits(config.hook, &plan)?;
         fd_limit::ensure_fd_limit()?;
-        let least = if config.pins.is_some() { 0 } else { slot_table::UNPINNED_SERVICES };
-        let slot_blocks = slot_table::blocks_for(plan.services.len().max(least));
+        let least = if config.pins.is_some() { 0 } else { slot_table::UNPINNED_PAGES };
+        let slot_pages = slot_table::size_for(slot_table::pages_of(&plan).max(least));
         let stats_counters = traffic_stats::room(plan.services.len(), plan.backends.len());
         let engine = Arc::new(Engine::new(plan, config.limits)?);
         let claimed = config.pins.as_deref().map(pins::claim).transpose()?;
         let (lock, linked) = claimed.map_or((None, false), |(lock, linked)| (Some(lock), linked));
-        let started = Self::start_with(config, engine, [slot_blocks, stats_counters], lock, linked);
+        let started = Self::start_with(config, engine, [slot_pages, stats_counters], lock, linked);
         if started.is_err()
             && !linked
             && let Some(pins) = &config.pins
@@ -541,6 +541,7 @@ impl Drop for XdpForwarder {
 
 fn check_limits(hook: Hook, plan: &Plan) -> Result<(), InstallError> {
     const { assert!(phalanx_forwarder::MAX_XDP_BACKENDS == abi::MAX_BACKENDS as usize) };
+    const { assert!(phalanx_forwarder::MAX_XDP_SERVICES == (abi::SERVICE_KEYS / abi::PLANS) as usize) };
     hook.kind().check_backends(plan.backends.iter().filter(|backend| !backend.is_vacant()).count())?;
     hook.kind().check_limits(plan.services.iter().map(|service| service.address))
 }

@@ -63,8 +63,14 @@ impl<V: Plain + PartialEq + Default> TrieMirror<V> {
 }
 
 /// One forwarding plan's first entries in an array.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct ArrayMirror<V>(pub(crate) Vec<V>);
+
+impl<V> Default for ArrayMirror<V> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
 
 impl<V: Plain + PartialEq> ArrayMirror<V> {
     /// Replaces the first entries with `wanted`. `key_of` converts a position to a key of the map.

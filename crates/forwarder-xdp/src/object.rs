@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use aya::{EbpfLoader, VerifierLogLevel};
 use phalanx_flow::microflow_cache;
 use phalanx_flow::siphash::siphash;
+use phalanx_flow::source_nat::SYN_COPIES;
 use phalanx_forwarder::engine::TableLimits;
 
-use crate::abi::BLOCK_WORDS;
+use crate::abi::PAGE_WORDS;
 use crate::half_open_set::SET_FLOWS;
 use crate::load_error::{chain, is_permission};
 use crate::maps::PINNED_MAPS;
@@ -93,7 +94,7 @@ pub(crate) struct Loaded {
 }
 
 /// The maps whose size depends on the configuration, each with its `max_entries`.
-pub fn map_sizes(limits: &TableLimits, slot_blocks: u32) -> [(&'static str, u32); 7] {
+pub fn map_sizes(limits: &TableLimits, slot_pages: u32) -> [(&'static str, u32); 7] {
     let limit = |number: usize| u32::try_from(number).unwrap_or(u32::MAX).max(1);
     [
         ("FLOWS4", limit(limits.flows)),
@@ -105,7 +106,7 @@ pub fn map_sizes(limits: &TableLimits, slot_blocks: u32) -> [(&'static str, u32)
             "SOURCE_INDEX",
             limit(limits.flows.max(limits.half_open).checked_next_power_of_two().unwrap_or(usize::MAX)),
         ),
-        (slot_table::NAME, slot_blocks * BLOCK_WORDS),
+        (slot_table::NAME, slot_pages * PAGE_WORDS),
         // In each forwarding plan, a service has one key of its own and one for its VIP.
         ("SERVICES", crate::abi::PLANS * 2 * limit(phalanx_forwarder::MAX_XDP_SERVICES)),
     ]
@@ -118,14 +119,22 @@ fn microflow_lines(limits: &TableLimits) -> u32 {
     u32::try_from(lines).unwrap_or(MAX_MICROFLOW_LINES).min(MAX_MICROFLOW_LINES)
 }
 
+/// Returns the sizes of the maps that hold what new flows leave for a moment. A smaller flow table sustains a lower rate.
+fn queue_sizes(limits: &TableLimits) -> [(&'static str, u32); 3] {
+    /// A table of up to this many flows gets the smaller sizes.
+    const SMALL: usize = 1 << 18;
+    let scale = if limits.flows > SMALL { 2 } else { 1 };
+    [("EVENTS", scale << 21), ("LARGE_PUNTS", scale << 21), ("SYNS", SYN_COPIES / 4 * scale * scale)]
+}
+
 /// Limits the microflow cache to 1 GiB.
 const MAX_MICROFLOW_LINES: u32 = 1 << 24;
 
 /// Loads the object with the configured table sizes, and adopts pinned maps that fit. The array gives the number of
-/// slot blocks and of backend counters to allocate.
+/// slot table pages and of backend counters to allocate.
 pub(crate) fn load(
     config: &Config,
-    [slot_blocks, stats_counters]: [u32; 2],
+    [slot_pages, stats_counters]: [u32; 2],
     lock: Option<pins::Lock>,
 ) -> Result<Loaded, StartError> {
     kernel_features::check(config.hook)?;
@@ -139,7 +148,7 @@ pub(crate) fn load(
             (Cow::Owned(bytes), path.display().to_string())
         }
     };
-    let sizes = map_sizes(&config.limits, slot_blocks);
+    let sizes = map_sizes(&config.limits, slot_pages);
     let directory = config.pins.as_deref().map(pins::tables);
     let adopted = match &directory {
         Some(directory) => pins::prepare(directory, &sizes)?,
@@ -152,7 +161,7 @@ pub(crate) fn load(
     };
     let mut loader = EbpfLoader::new();
     loader.verifier_log_level(VerifierLogLevel::STATS);
-    for (name, size) in sizes {
+    for (name, size) in sizes.into_iter().chain(queue_sizes(&config.limits)) {
         loader.map_max_entries(name, size);
     }
     loader.map_max_entries("INDEX", microflow_lines(&config.limits));

@@ -17,6 +17,8 @@ use crate::mirror::HashMirror;
 pub(crate) struct PeerMacs {
     map: Map<u64, u32>,
     written: HashMirror<u64, u32>,
+    /// `HAS_PEER_MACS`.
+    has_any: Map<u32, u32>,
     remote_vips: Map<[u64; 2], u32>,
     written_vips: HashMirror<[u64; 2], u32>,
 }
@@ -28,8 +30,10 @@ impl PeerMacs {
         for mac in map.keys()? {
             written.adopt(mac, 1);
         }
+        let has_any = maps::open(ebpf, "HAS_PEER_MACS")?;
+        has_any.put(&0, &written.keys().next().is_some().into())?;
         let remote_vips = maps::open(ebpf, "REMOTE_VIPS")?;
-        Ok(Self { map, written, remote_vips, written_vips: HashMirror::default() })
+        Ok(Self { map, written, has_any, remote_vips, written_vips: HashMirror::default() })
     }
 
     /// Replaces the addresses. With `only_add`, the previous MAC addresses stay.
@@ -51,6 +55,7 @@ impl PeerMacs {
         let words = macs.iter().map(|&[a, b, c, d, e, f]| u64::from_le_bytes([a, b, c, d, e, f, 0, 0]));
         let kept = self.written.keys().copied().filter(|_| only_add);
         let wanted: HashMap<u64, u32> = words.chain(kept).map(|mac| (mac, 1)).collect();
+        self.has_any.put(&0, &(!wanted.is_empty()).into())?;
         self.written.write(&self.map, &wanted)
     }
 }

@@ -1,29 +1,42 @@
 //! Imports the pinned maps of release 0.9, whose flow entries have no position.
 //!
-//! The maps of the forwarding plan have the same layout, so both directories pin the same ones. The flows are copied twice:
+//! The maps of the forwarding plan have the same layout, so both directories pin the same ones, except for two that
+//! are converted. The flows are copied twice:
 //! while the previous programs still forward, and again once they are replaced, for what they have changed meanwhile.
 //! Nothing of 0.9's is written until then, so a start that fails can be repeated with either release.
 
 use std::cmp::Ordering;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::path::Path;
+use std::sync::atomic;
 
 use aya::maps::MapData;
 use phalanx_flow::position::Position;
+use phalanx_flow::source_nat::SourcePool;
 use phalanx_flow::{FlowEntry, FlowKey, Version};
 
-use crate::abi::Key4;
+use crate::abi::{Key4, NO_BLOCK, SERVICE_KEYS, SLOTS, ServiceKey, ServiceValue, VALUES_PER_WORD};
+use crate::array_mapping::ArrayMapping;
 use crate::half_open_set::SET_FLOWS;
 use crate::map_syscalls::{self, Map, Plain};
 use crate::maps::{CACHE, Maps, PINNED_MAPS};
+use crate::slot_table::block::Encoded;
+use crate::slot_table::{self, SlotMap};
 use crate::{checkpoint, pins};
 
 /// The directory of 0.9's maps.
 const DIRECTORY: &str = "v7";
 
-/// The pinned maps whose layout has changed. Of those, only the flow tables are worth a copy.
-const CHANGED_MAPS: [&str; 6] = ["FLOWS4", "FLOWS6", "HALF_OPEN", CACHE, "EVENTS", "COUNTERS"];
+/// The pinned maps whose layout has changed.
+const CHANGED_MAPS: [&str; 8] =
+    ["FLOWS4", "FLOWS6", "HALF_OPEN", CACHE, "EVENTS", "COUNTERS", slot_table::NAME, SOURCE_POOLS];
+
+/// A hash map in 0.9, with the same keys.
+const SOURCE_POOLS: &str = "SOURCE_POOLS";
+
+/// The words of a block of 0.9's slot table, each with the values of four hash slots.
+const BLOCK_WORDS: usize = (SLOTS / VALUES_PER_WORD) as usize;
 
 /// The map that gives a flow's backend index its meaning.
 const BACKENDS: &str = "BACKENDS";
@@ -86,6 +99,10 @@ impl PreviousFlows {
             return Ok(None);
         }
         let map = |name| MapData::from_pin(previous.join(name)).map_err(io::Error::other);
+        let slots = convert_slots(&Map::new(&map(slot_table::NAME)?)?, &Map::new(&map("SERVICES")?)?)?;
+        pins::replace(slots.fd(), &current.join(slot_table::NAME))?;
+        let pools = convert_pools(&Map::new(&map(SOURCE_POOLS)?)?)?;
+        pins::replace(pools.fd(), &current.join(SOURCE_POOLS))?;
         Ok(Some(Self {
             flows4: Map::new(&map("FLOWS4")?)?,
             flows6: Map::new(&map("FLOWS6")?)?,
@@ -119,6 +136,39 @@ impl PreviousFlows {
         self.flows4.each(&mut |key, entry| copy(&key.flow(), entry))?;
         self.flows6.each(&mut copy)
     }
+}
+
+/// Returns a slot table with the blocks that `services` name, under the same numbers.
+fn convert_slots(previous: &SlotMap, services: &Map<ServiceKey, ServiceValue>) -> io::Result<SlotMap> {
+    let mut numbers = BTreeSet::new();
+    services.each(&mut |_, service| numbers.extend([service.block, service.earlier]))?;
+    numbers.remove(&NO_BLOCK);
+    let encode = |number: u32| {
+        let block = ArrayMapping::open(previous, number as usize * BLOCK_WORDS, BLOCK_WORDS)?;
+        let words = block.words().iter().map(|word| word.load(atomic::Ordering::Relaxed));
+        let values =
+            words.flat_map(|word| (0..VALUES_PER_WORD).map(move |at| (word >> (at * u16::BITS)) as u16));
+        io::Result::Ok(Encoded::new(values.collect()))
+    };
+    // Each block is encoded twice, because all of them at once could take hundreds of megabytes.
+    let mut size = numbers.last().map_or(1, |last| last + 1);
+    let mut blocks = Vec::new();
+    for number in numbers {
+        let further = size..size + encode(number)?.pages() as u32 - 1;
+        size = further.end;
+        blocks.push([number].into_iter().chain(further).collect::<Vec<_>>());
+    }
+    let table = slot_table::create(size)?;
+    blocks.iter().try_for_each(|pages| encode(pages[0])?.write(&table, pages))?;
+    Ok(table)
+}
+
+fn convert_pools(previous: &Map<u32, SourcePool>) -> io::Result<Map<u32, SourcePool>> {
+    let pools = Map::create(map_syscalls::ARRAY, SOURCE_POOLS, SERVICE_KEYS, 0)?;
+    for key in previous.keys()? {
+        pools.put(&key, &previous.get(&key)?.unwrap_or(SourcePool::NONE))?;
+    }
+    Ok(pools)
 }
 
 /// Converts an entry. Its block is unknown, so the server's next reply sets it.

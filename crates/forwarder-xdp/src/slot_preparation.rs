@@ -31,11 +31,9 @@ impl XdpForwarder {
         let Some(numbers) = names.predict(plan).filter(|_| check_limits(self.hook, plan).is_ok()) else {
             return;
         };
-        let services = plan.services.len();
-        let is_growing = services > self.engine.plan().plan.services.len();
-        if is_growing
-            && self.grow_slot_table(services).is_err()
-            && services > lock(&self.writer).slots().blocks()
+        if self.adds_pages(plan)
+            && self.grow_slot_table(plan).is_err()
+            && slot_table::pages_of(plan) > lock(&self.writer).slots().pages()
         {
             return;
         }
@@ -53,69 +51,72 @@ impl XdpForwarder {
 
     /// Makes a block hold `wanted`. Returns `None` if that fails, or if all blocks are read or were wanted since `since`.
     fn stage(&self, wanted: Wanted<'_>, since: u64) -> Option<()> {
+        if lock(&self.writer).slots().find(&wanted).is_some() {
+            return Some(());
+        }
+        let encoded = wanted.encode();
         let reserved = loop {
             let mut writer = lock(&self.writer);
-            if writer.slots().find(&wanted).is_some() {
-                return Some(());
-            }
             let is_grace_over = writer.is_grace_over();
-            match writer.slots().reserve(since, is_grace_over) {
+            match writer.slots().reserve(encoded.pages(), since, is_grace_over) {
                 Some(reserved) => break reserved,
                 None if is_grace_over => return None,
                 None => drop(writer),
             }
             wait_for_packets();
         };
-        let written = block::write(&reserved.map, reserved.block, &wanted.values()).ok();
+        let written = encoded.write(&reserved.map, &reserved.pages).ok();
         lock(&self.writer).slots().release(&reserved, written.map(|()| wanted));
         written
     }
 
-    /// Makes room for this many services. If the slot table cannot be enlarged, they are accepted as long as each can
+    /// Whether the plan's services need more of the slot table than those in force.
+    pub(crate) fn adds_pages(&self, plan: &Plan) -> bool {
+        slot_table::pages_of(plan) > slot_table::pages_of(&self.engine.plan().plan)
+    }
+
+    /// Makes room for the plan's services. If the slot table cannot be enlarged, they are accepted as long as each can
     /// have one block.
-    pub(crate) fn ensure_slot_room(&self, services: usize) -> Result<(), InstallError> {
-        let Err(error) = self.grow_slot_table(services) else { return Ok(()) };
-        let room = lock(&self.writer).slots().blocks();
-        if services > room {
+    pub(crate) fn ensure_slot_room(&self, plan: &Plan) -> Result<(), InstallError> {
+        let Err(error) = self.grow_slot_table(plan) else { return Ok(()) };
+        let services = plan.services.len();
+        if slot_table::pages_of(plan) > lock(&self.writer).slots().pages() {
             return Err(InstallError::Limit(format!(
-                "{services} services exceed the slot table's {room}, and it cannot be enlarged: {error}"
+                "{services} services exceed the slot table, and it cannot be enlarged: {error}"
             )));
         }
         tracing::warn!(services, %error, "cannot enlarge the slot table");
         Ok(())
     }
 
-    fn grow_slot_table(&self, services: usize) -> io::Result<()> {
-        let blocks = slot_table::blocks_for(services);
-        let is_too_small = |table: &slot_table::SlotTable| (!table.has_room_for(services)).then_some(blocks);
-        if self.replace_slot_table(is_too_small)? {
-            tracing::info!(services, blocks, "slot table enlarged");
-        }
-        Ok(())
-    }
-
-    /// Moves the slot table to a new map if `needed` returns the number of blocks for one. Returns whether it did.
-    fn replace_slot_table(&self, needed: impl Fn(&slot_table::SlotTable) -> Option<u32>) -> io::Result<bool> {
-        if needed(lock(&self.writer).slots()).is_none() {
-            return Ok(false);
+    /// Moves the slot table to a larger map, unless it has room for the plan's services.
+    fn grow_slot_table(&self, plan: &Plan) -> io::Result<()> {
+        let needed = slot_table::pages_of(plan);
+        let has_room = || lock(&self.writer).slots().has_room_for(needed);
+        if has_room() {
+            return Ok(());
         }
         let _one_at_a_time = lock(&self.replacing_slot_table);
-        let Some(blocks) = needed(lock(&self.writer).slots()) else { return Ok(false) };
+        if has_room() {
+            return Ok(());
+        }
         if !lock(&self.attached).as_ref().is_some_and(Attached::is_pinned) {
             return Err(io::Error::other(
                 "enlarging it needs a pin directory (forwarder.pin_dir) or a restart",
             ));
         }
-        let table = slot_table::create(blocks)?;
+        let pages = slot_table::size_for(needed);
+        let table = slot_table::create(pages)?;
         let inventory = lock(&self.writer).slots().inventory();
-        inventory.blocks.iter().try_for_each(|index| block::copy(&inventory.map, &table, *index))?;
+        inventory.pages.iter().try_for_each(|page| block::copy(&inventory.map, &table, *page))?;
         let (loader, readers) =
             lock(&self.attached).as_ref().ok_or(io::ErrorKind::NotConnected)?.stage_loader()?;
         let stages = loader.load(&table, &readers)?;
-        lock(&self.writer).replace_slots(table, blocks, &inventory, || {
+        lock(&self.writer).replace_slots(table, pages, &inventory, || {
             lock(&self.attached).as_mut().ok_or(io::ErrorKind::NotConnected)?.switch_slot_table(stages)
         })?;
-        Ok(true)
+        tracing::info!(services = plan.services.len(), blocks = pages, "slot table enlarged");
+        Ok(())
     }
 }
 

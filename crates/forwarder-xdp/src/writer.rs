@@ -15,14 +15,15 @@ use phalanx_flow::member::Liveness;
 use phalanx_flow::source_nat::SourcePool;
 use phalanx_flow::{BackendId, BackendIndex, Row};
 use phalanx_forwarder::engine::{CompiledPlan, wall_ms};
-use phalanx_forwarder::{InstallError, NextHop, NextHops, Plan, PlanService};
+use phalanx_forwarder::{InstallError, NextHop, NextHops, Plan, PlanService, source_addresses};
 
 use crate::abi::{
     ASKS_FIREWALL, BY_DAEMON, Backend, BackendName, CACHE_FILL, CHECKS_REPLIES, CRC8_ROWS, FRONT, FailedKey,
     FrontService, HAS_BLOCKS, HAS_NAT_REPLIES, HAS_PICKS, HAS_PORT_RANGES, HAS_SOURCE, HAS_SOURCE_POOLS,
     Header, HeaderExtension, Hop, MAX_BACKENDS, MAX_MACS, MAX_MEMBERS, Member, MemberKey, NEW_SUSPECT,
     NO_BLOCK, NamedKey, REMAPPED, REPLICATES_SYN, ROW_BLOCKS, ROWS, SETTLED, SITE_MASK_SHIFT, SITE_SHIFT,
-    ServiceKey, ServiceValue, backend_key, ecmp_key, front_index, picks_key,
+    SOURCE_ADDRESSES, ServiceKey, ServiceValue, backend_key, ecmp_key, first_of_eight, front_index,
+    picks_key,
 };
 use crate::egresses::Egresses;
 use crate::failed_backends;
@@ -145,7 +146,7 @@ pub(crate) struct Writer {
     source_filter: SourceFilter,
     nat_replies: NatReplies,
     failed: [HashMirror<FailedKey, u32>; 2],
-    source_pools: [HashMirror<u32, SourcePool>; 2],
+    source_pools: [ArrayMirror<SourcePool>; 2],
     members: [Vec<MemberKey>; 2],
     /// The backends whose short names each forwarding plan has, in index order.
     named: [Vec<BackendId>; 2],
@@ -189,19 +190,18 @@ impl Writer {
         let header = maps.headers.get(&writer.active())?.ok_or(io::ErrorKind::NotFound)?;
         writer.active_rows =
             [header.rows, header.previous].into_iter().filter(|block| *block < ROW_BLOCKS).collect();
+        let mut blocks = Vec::new();
         maps.services.each(&mut |key, value| {
             writer.services[usize::from(key.plan & 1)].adopt(*key, *value);
             if u32::from(key.plan) == writer.active() && value.block != NO_BLOCK {
-                writer.slots.adopt(value.block);
-                writer.slots.adopt(value.earlier);
+                blocks.extend([value.block, value.earlier]);
             }
         })?;
+        blocks.into_iter().try_for_each(|block| writer.slots.adopt(block))?;
         writer.port_ranges = TrieMirror::adopt(&maps.port_ranges)?;
         writer.source_filter = SourceFilter::adopt(maps)?;
         writer.nat_replies = NatReplies::adopt(maps)?;
         maps.failed.each(&mut |key, value| writer.failed[(key.plan & 1) as usize].adopt(*key, *value))?;
-        maps.source_pools
-            .each(&mut |key, pool| writer.source_pools[(key & 1) as usize].adopt(*key, *pool))?;
         maps.member_slots.each(&mut |key, _| writer.members[(key.plan & 1) as usize].push(*key))?;
         for block in &writer.active_rows {
             writer.rows[*block as usize] = Block::Unknown;
@@ -246,11 +246,11 @@ impl Writer {
     pub(crate) fn replace_slots(
         &mut self,
         new: SlotMap,
-        blocks: u32,
+        pages: u32,
         copied: &Inventory,
         switch: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<()> {
-        self.slots.replace(new, blocks, copied, switch)?;
+        self.slots.replace(new, pages, copied, switch)?;
         // The next forwarding plan is written to the new table only, so no packet may still read the old one by then.
         self.begin_grace();
         Ok(())
@@ -587,7 +587,7 @@ impl Writer {
         }
         let mut services = HashMap::new();
         let mut values = Vec::with_capacity(plan.services.len());
-        let mut front = vec![FrontService::EMPTY; FRONT as usize];
+        let mut front = sources_in_front(compiled);
         for (index, service) in (0_u32..).zip(&plan.services) {
             let block = blocks[index as usize];
             let earlier = match &service.earlier {
@@ -645,11 +645,9 @@ impl Writer {
                 },
             )
         }));
-        let with_source = (0..).zip(&plan.services).filter(|(_, service)| service.source.is_some());
-        let pools =
-            with_source.map(|(index, service)| (picks_key(next, index), service.source_pool())).collect();
+        let pools = plan.services.iter().map(|service| service.source_pool()).collect();
         self.source_pools[next as usize]
-            .write(&maps.source_pools, &pools)
+            .write(&maps.source_pools, |index| picks_key(next, index), pools)
             .map_err(refused("SOURCE_POOLS"))?;
         let ranges = port_ranges::entries(&plan.services, &values, next);
         self.port_ranges.0[next as usize]
@@ -661,6 +659,27 @@ impl Writer {
         let keys: Vec<u32> = (next * FRONT..).take(front.len()).collect();
         maps.front_services.put_all(&keys, &front).map_err(refused("FRONT_SERVICES"))
     }
+}
+
+/// Returns `FRONT_SERVICES` with only the source addresses. They come before the services, which the program also finds by a
+/// flow's record or in the microflow cache.
+fn sources_in_front(compiled: &CompiledPlan) -> Vec<FrontService> {
+    let services = &compiled.plan.services;
+    let vips: HashSet<[u64; 2]> =
+        services.iter().map(|service| first_of_eight(words(service.address))).collect();
+    let mut front = vec![FrontService::EMPTY; FRONT as usize];
+    for source in services.iter().flat_map(|service| source_addresses(service.source).step_by(8)) {
+        let (address, _) = octets(source);
+        let [first, second] = words(source);
+        // The program looks for no service at these addresses.
+        if !vips.contains(&[first, second]) {
+            let value =
+                ServiceValue { index: compiled.pool_size(&address).into(), ..ServiceValue::ADDRESS_ONLY };
+            front[front_index(first, second, 0) as usize] =
+                FrontService { address, rest: SOURCE_ADDRESSES, value };
+        }
+    }
+    front
 }
 
 /// Returns true if the service looks as it does during a takeover, when its earlier slots name the previous load balancer.

@@ -46,7 +46,9 @@ pub use counters::{Counters, Drop};
 pub use engine::{FlowSnapshot, UnservedClient};
 pub use flow_class::{Counted, FlowClass};
 pub use flow_table_trait::{FlowTable, FlowVersion, RowSet, ScanCursor, eviction_threshold};
-pub use forwarder_kind::{ForwarderKind, MAX_VIPS, MAX_XDP_BACKENDS, MAX_XDP_SERVICES};
+pub use forwarder_kind::{
+    ForwarderKind, MAX_VIPS, MAX_XDP_BACKENDS, MAX_XDP_SERVICES, SLOT_BYTES_PER_PAGE, slot_pages,
+};
 pub use interface_problems::{Bypass, FaultCause, InterfaceFault, SlowInterface};
 pub use phalanx_flow::Upserted;
 pub use plan::{

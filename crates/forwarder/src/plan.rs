@@ -176,6 +176,8 @@ pub struct Handoff {
 pub struct PlanService {
     /// The settings in force. Their fields can be used as the service's own.
     pub settings: ServiceSettings,
+    /// The number of the service's backends, usable or not. A forwarder keeps room for hash slots with all of them.
+    pub backend_count: usize,
     /// The hashed backend of each hash slot.
     pub slots: Arc<Slots>,
     /// The hash slots by which a lost member picked backends: `slots` when that member was last reachable, if it has

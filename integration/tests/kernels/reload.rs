@@ -31,8 +31,9 @@ fn reload_beyond_a_limit_of_xdp_changes_nothing() {
     let (site, member, head) = start("xdp", without_pins);
 
     // Without pins the slot table cannot grow. This is found before anything is written.
-    let services: String =
-        (1..250).map(|host| unchecked_service(&format!("198.18.1.{host}"), &[NEIGHBOUR4])).collect();
+    let services: String = (250..1_900)
+        .map(|vip| unchecked_service(&format!("198.18.{}.{}", vip / 250, vip % 250 + 1), &[NEIGHBOUR4]))
+        .collect();
     assert_refused(&site, &member, &(head.clone() + &new_service() + &services), "forwarder.pin_dir");
 
     let service = |number: u32| {

@@ -388,6 +388,7 @@ impl ServicePlan {
                 has_picks,
                 ..config.settings.clone()
             },
+            backend_count: config.destinations().count(),
             slots: Arc::clone(&self.slots),
             earlier: earlier.or_else(|| self.slots_at(last_contact?)).map(Arc::clone),
             remapped: self.remapped.as_ref().map(|remapped| Arc::clone(&remapped.set)).or_else(pinned),

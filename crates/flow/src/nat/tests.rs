@@ -47,6 +47,27 @@ proptest! {
             }
         }
     }
+
+    #[test]
+    fn both_sides_at_once_equal_one_after_the_other(
+        family in prop::sample::select(&[4_u8, 6][..]),
+        ends: [([u8; 16], [u8; 2]); 2],
+        payload: Vec<u8>,
+    ) {
+        const ETHERNET: usize = 14;
+        let [source, destination] = ends.map(|(address, port)| endpoint(family, address, port));
+        let link = LinkHeader { source: [1; 6], destination: [2; 6] };
+        let original = tcp(family, tcp_flags::ACK, &payload);
+        let packet = parse(&original[..], Link::Ip).unwrap();
+        let mut bytes = [&[0; ETHERNET][..], &original].concat();
+        let mut frame = FrameBuf::new(&mut bytes, ETHERNET, original.len()).unwrap();
+        forward_both(&mut frame, &packet, [&source, &destination], Checksum::Complete, u16::MAX, &link).unwrap();
+
+        let expected = translated(translated(original, Side::Source, &source).unwrap(), Side::Destination, &destination);
+        let expected = parse(&expected.unwrap()[..], Link::Ip).unwrap();
+        prop_assert_eq!(parse(&bytes[ETHERNET..], Link::Ip).unwrap(), Packet { ttl: packet.ttl - 1, ..expected });
+        prop_assert_eq!(checksum_error(&bytes[ETHERNET..]), None);
+    }
 }
 
 #[test]

@@ -164,8 +164,14 @@ impl Claim {
     /// Finds the flow that has the source. An entry of the source index counts only if the flow's record agrees with it.
     #[inline(always)]
     pub(super) fn look_up<T: SourceTables>(&mut self, tables: &T) -> bool {
-        tables.read_claim(self)
-            && number_of(self.entry.created_at) == self.source.number
-            && tables.snat_backend(self.entry.backend) == Some(self.source.backend)
+        tables.read_claim(self) && self.source.is_of(&self.entry, tables)
+    }
+}
+
+impl SourceKey {
+    /// Whether the record has this source's number and backend.
+    #[inline(always)]
+    pub(crate) fn is_of<T: SourceTables>(&self, entry: &FlowEntry, tables: &T) -> bool {
+        number_of(entry.created_at) == self.number && tables.snat_backend(entry.backend) == Some(self.backend)
     }
 }

@@ -27,7 +27,9 @@ use crate::nat::Side;
 use crate::packet::{Fragment, Packet, PacketKind, tcp_flags};
 use crate::position::Pacing;
 use crate::source_nat::{Claim, HARMLESS_PROBE, OCCUPIED, SourceKey, probe_sequence, secret_hash};
-use crate::{BackendIndex, FlowEntry, FlowEventKind, FlowSeed, FlowState, MemberId, MemberSlot, flow_hash};
+use crate::{
+    BackendIndex, FlowEntry, FlowEventKind, FlowKey, FlowSeed, FlowState, MemberId, MemberSlot, flow_hash,
+};
 
 /// The most data in a SYN that its answer may acknowledge (TCP Fast Open, RFC 7413).
 const MAX_SYN_DATA: u32 = 1 << 14;
@@ -69,7 +71,7 @@ pub fn gather_reply<T: SourceTables>(
     let PacketContext { input, records, holders, .. } = context;
     (records.newest.source, records.backend_unknown) = (Source::None, false);
     // The source index leads to the flow's record, if this member has one.
-    if claim.look_up(tables) && has_destination(claim, packet, tables) {
+    if claim.look_up(tables) && has_destination(&claim.source, &claim.key, packet, tables) {
         decision.key = claim.key;
         if answers_probe(claim, packet, input.local.seed, tables) {
             report_probe_answer(&claim.entry, packet, decision);
@@ -109,13 +111,18 @@ pub fn gather_reply<T: SourceTables>(
     true
 }
 
-/// Whether the reply's destination is the source of the flow in `claim`. The two differ if the service's source prefix
+/// Whether the reply's destination is the `source` of the flow `key`. The two differ if the service's source prefix
 /// has changed.
 #[inline(always)]
-fn has_destination<T: SourceTables>(claim: &Claim, packet: &Packet, tables: &T) -> bool {
-    let ServiceMatch::Service(service) = tables.service(&claim.key) else { return false };
-    let source = tables.source_pool(service.index).source(claim.source.row, claim.source.number);
-    source == Some(Side::Destination.of(&packet.key))
+pub(crate) fn has_destination<T: SourceTables>(
+    source: &SourceKey,
+    key: &FlowKey,
+    packet: &Packet,
+    tables: &T,
+) -> bool {
+    let ServiceMatch::Service(service) = tables.service(key) else { return false };
+    tables.source_pool(service.index).source(source.row, source.number)
+        == Some(Side::Destination.of(&packet.key))
 }
 
 /// Whether the reply is a SYN-ACK or RST that acknowledges a member's probe. The server has no socket for the record's

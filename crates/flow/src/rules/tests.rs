@@ -20,6 +20,7 @@ mod next_member;
 mod patent_claims;
 mod second_backup;
 mod sites;
+mod source_fast_path;
 mod udp_flows;
 
 const OWNER: MemberSlot = MemberSlot(0);
@@ -66,6 +67,9 @@ struct World {
     site: u8,
     /// The flags of every row.
     flags: u16,
+    /// With source NAT, the flow that the source index has for every source.
+    indexed: Option<FlowKey>,
+    checks_replies: bool,
 }
 
 impl Tables for World {
@@ -85,7 +89,13 @@ impl Tables for World {
     fn has_new_suspect(&self) -> bool {
         self.has_new_suspect
     }
-    fn service(&self, _: &FlowKey) -> ServiceMatch {
+    fn checks_replies(&self) -> bool {
+        self.checks_replies
+    }
+    fn service(&self, key: &FlowKey) -> ServiceMatch {
+        if self.indexed.is_some_and(|flow| flow.destination != key.destination) {
+            return ServiceMatch::AddressOnly;
+        }
         ServiceMatch::Service(Service {
             affinity: crate::Affinity::NONE,
             index: 0,
@@ -94,7 +104,7 @@ impl Tables for World {
             replicate_syn: false,
             is_stateless: false,
             has_picks: false,
-            has_source: false,
+            has_source: self.indexed.is_some(),
             evicts: self.failed.is_some(),
         })
     }
@@ -185,6 +195,8 @@ impl World {
             uses_cache_fill: true,
             site: 0,
             flags: 0,
+            indexed: None,
+            checks_replies: false,
         }
     }
 

@@ -81,8 +81,10 @@ fn restore<const W: usize>(ctx: &XdpContext, config: &mut Config, address_at: us
         return false;
     }
     let Some(words) = at::<[u64; W]>(ctx, 0) else { return false };
+    let is_reply = address_at == ADDRESS_OF_REPLY;
+    let port_at = address_at + if is_reply { 6 } else { 8 };
     let (Some(rest), Some(address), Some(port)) =
-        (at::<u16>(ctx, 8 * W), at::<[u16; 2]>(ctx, address_at), at::<u16>(ctx, address_at + 8))
+        (at::<u16>(ctx, 8 * W), at::<[u16; 2]>(ctx, address_at), at::<u16>(ctx, port_at))
     else {
         return false;
     };
@@ -97,9 +99,8 @@ fn restore<const W: usize>(ctx: &XdpContext, config: &mut Config, address_at: us
     }
     config.state = state;
     let flow = (state >> 16) as u32 & config.mask;
-    // The cost of a reply depends on the number of clients, so each flow has its own.
-    let is_reply = address_at == ADDRESS_OF_REPLY;
-    let source = (config.source + if is_reply { flow } else { flow >> 8 }).to_be();
+    let ports = config.port_bits & 15;
+    let source = (config.source + (flow >> ports)).to_be();
     // SAFETY: `at` has checked the pointers against the frame's end.
     unsafe {
         let mut word = 0;
@@ -110,9 +111,7 @@ fn restore<const W: usize>(ctx: &XdpContext, config: &mut Config, address_at: us
         rest.write_unaligned(config.head[W] as u16);
         (&raw mut (*address)[0]).write_unaligned(source as u16);
         (&raw mut (*address)[1]).write_unaligned((source >> 16) as u16);
-        if !is_reply {
-            port.write_unaligned((0x4000 + (flow & 0xff) as u16).to_be());
-        }
+        port.write_unaligned((0x4000 + (flow & ((1 << ports) - 1)) as u16).to_be());
     }
     true
 }

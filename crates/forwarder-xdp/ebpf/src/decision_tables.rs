@@ -15,10 +15,10 @@ use phalanx_flow::{
 };
 
 use crate::abi::{
-    BLOCK_WORDS, BackendName, CACHE_FILL, CHECKS_REPLIES, CRC8_ROWS, CpuCounters, FailedKey, HAS_PICKS,
-    HAS_SOURCE, Header, MAX_BACKENDS, MAX_MEMBERS, MemberKey, NEW_SUSPECT, NO_BACKEND, NO_BLOCK, NamedKey,
-    PICKS_PER_LIST, REPLICATES_SYN, ROWS, SETTLED, SITE_MASK_SHIFT, SITE_SHIFT, SLOTS_PER_WORD, ServiceValue,
-    backend_key, picks_key,
+    BackendName, CACHE_FILL, CHECKS_REPLIES, CRC8_ROWS, CpuCounters, FailedKey, HAS_PICKS, HAS_SOURCE,
+    Header, MAX_BACKENDS, MAX_MEMBERS, MemberKey, NEW_SUSPECT, NO_BACKEND, NO_BLOCK, NamedKey,
+    PICKS_PER_LIST, REPLICATES_SYN, ROWS, SETTLED, SITE_MASK_SHIFT, SITE_SHIFT, ServiceValue, backend_key,
+    picks_key, read_slot,
 };
 use crate::entry_lookup;
 use crate::flow_keys::{Aligned, in_map, of_words, opaque};
@@ -90,22 +90,28 @@ impl<'a, const FAST: bool> View<'a, FAST> {
         of_words([a, opaque(b), c, opaque(d), opaque(e)], family)
     }
 
+    /// Changes the entry of the flow that was found, in place.
+    #[inline(always)]
+    pub(crate) fn change(&self, change: impl FnOnce(&mut FlowEntry)) {
+        if let Some(entry) = self.found.get() {
+            // SAFETY: the pointer comes from a map lookup, which the verifier checks. Other CPUs write only individual fields.
+            change(unsafe { &mut *entry });
+        }
+    }
+
     /// Updates the timestamps of the flow that was found. They are written only if the clock has advanced, because
     /// other CPUs may share the cache line.
     #[inline(always)]
     pub(crate) fn touch(&self, reported: bool) {
-        if let Some(entry) = self.found.get() {
-            // SAFETY: the pointer comes from a map lookup, which the verifier checks.
-            unsafe {
-                if (*entry).last_passed_ms != low(self.now_ms) {
-                    (*entry).last_seen_ms = self.now_ms;
-                    (*entry).last_passed_ms = low(self.now_ms);
-                }
-                if reported {
-                    (*entry).last_reported_ms = low(self.now_ms);
-                }
+        self.change(|entry| {
+            if entry.last_passed_ms != low(self.now_ms) {
+                entry.last_seen_ms = self.now_ms;
+                entry.last_passed_ms = low(self.now_ms);
             }
-        }
+            if reported {
+                entry.last_reported_ms = low(self.now_ms);
+            }
+        });
     }
 
     #[inline(always)]
@@ -216,6 +222,10 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
     #[inline(always)]
     fn service(&self, key: &FlowKey) -> ServiceMatch {
         let words = if FAST { self.words } else { in_map(key) };
+        // This spares a reply two lookups in the hash map.
+        if !FAST && services::pool_size_in_front(self.header, self.plan, [words[2], words[3]]).is_some() {
+            return ServiceMatch::AddressOnly;
+        }
         if let Some(value) = services::find(self.header, self.plan, words) {
             let is_allowed = services::allows(self.header, value, self.plan, words);
             return if is_allowed { self.found_service(value) } else { ServiceMatch::Refused };
@@ -345,9 +355,12 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
         // The decision always asks about the service that it looked up last, whose blocks are in `lookups`.
         let block =
             if matches!(began, Began::Now) { self.lookups.block.get() } else { self.lookups.earlier.get() };
-        let slot = u32::from(slot);
-        let word = SLOT_BLOCKS.get(block.wrapping_mul(BLOCK_WORDS).wrapping_add(slot / SLOTS_PER_WORD));
-        match word.map(|word| (word >> (slot % SLOTS_PER_WORD * u16::BITS)) as u16) {
+        match read_slot(
+            block,
+            slot,
+            #[inline(always)]
+            |index| SLOT_BLOCKS.get(index).copied(),
+        ) {
             Some(value) if value & NO_BACKEND != NO_BACKEND => {
                 Choice { backend: BackendIndex((value & NO_BACKEND).into()), remapped: value > NO_BACKEND }
             }

@@ -27,6 +27,16 @@ pub(crate) fn in_map(key: &FlowKey) -> [u64; 5] {
     unsafe { core::ptr::from_ref(key).cast::<[u64; 5]>().read() }
 }
 
+/// Stores the words of a key.
+#[inline(always)]
+pub(crate) fn store_words(key: &mut FlowKey, words: [u64; 5]) {
+    let key = core::ptr::from_mut(key).cast::<u64>();
+    for (index, word) in words.into_iter().enumerate() {
+        // SAFETY: a key consists of five aligned words.
+        unsafe { key.add(index).write_volatile(word) };
+    }
+}
+
 /// Converts a key to five words that stay in registers. LLVM would otherwise split it into bytes, and spill each to the
 /// stack.
 #[inline(always)]
@@ -62,6 +72,19 @@ pub(crate) fn of_words(words: [u64; 5], family: u8) -> FlowKey {
         family,
         reserved: [0; 2],
     }
+}
+
+/// [`of_words`] for one of several uses of a key. LLVM joins the bytes of a word again only if each byte has a single use.
+#[inline(always)]
+pub(crate) fn for_one_use([a, b, c, d, e]: [u64; 5], family: u8) -> FlowKey {
+    #[inline(always)]
+    fn copy(mut word: u64) -> u64 {
+        // SAFETY: the assembly contains no instruction. It is not `pure`, so LLVM keeps each copy apart.
+        unsafe { asm!("/* {0} */", inout(reg) word, options(nomem, nostack, preserves_flags)) };
+        word
+    }
+    let [a, c] = if family == 4 { [0, 0] } else { [copy(a), copy(c)] };
+    of_words([a, copy(b), c, copy(d), copy(e)], family)
 }
 
 /// Builds an address from its two words.

@@ -6,7 +6,8 @@
 //!                                  └─► reply (echo)                         ├─► reply (ping)
 //!                                                                           └─► punt: too big, TTL, a fragment before its first
 //!  a NAT backend's reply ─► nat, if its route is not cached ─► transmit, punt
-//!  source NAT: resolve ─► claim ─► record;  gather ─► gather_reply ─► resolve_reply ─► to_client, hand_off
+//!  source NAT: phalanx ─► snat4, snat6 ─► transmit, or gather
+//!              resolve ─► claim ─► record;  gather ─► gather_reply ─► resolve_reply ─► to_client, hand_off
 //! ```
 //! Each stage is a separate program, reached by a tail call, because the stack is limited to 512 bytes. Stages pass
 //! data in the per-CPU [`Work`], which is safe because a program runs to completion on one CPU.

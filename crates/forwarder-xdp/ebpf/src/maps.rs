@@ -11,13 +11,14 @@ use phalanx_flow::syn_flood::SynMeter;
 use phalanx_flow::{FlowEntry, FlowKey, Row};
 
 use crate::abi::{
-    AnswersKey, BACKEND_KEYS, BLOCK_WORDS, Backend, BackendName, ClientRoute, CpuCounters, CpuSyns,
-    ECMP_ENTRIES, FRONT, FRONT_REPLY_ENTRIES, FailedKey, FirewallAnswers, FrontReply, FrontService, Header,
-    HeaderExtension, Hop, Key4, MAX_ANSWERS, MAX_CLIENT_ROUTES, MAX_HOST_ADDRESSES, MAX_INTERFACE_MACS,
-    MAX_MEMBERS, MAX_PEER_MACS, MAX_PREFIXES, MAX_REMOTE_VIPS, Member, MemberKey, NamedKey, PLANS, Picks,
-    Ports, ROW_BLOCKS, ROWS, ReplySource, ServiceKey, ServiceValue, SynCopy, Written, stage,
+    AnswersKey, BACKEND_KEYS, Backend, BackendName, ClientRoute, CpuCounters, CpuSyns, ECMP_ENTRIES, FRONT,
+    FRONT_REPLY_ENTRIES, FailedKey, FirewallAnswers, FrontReply, FrontService, Header, HeaderExtension, Hop,
+    Key4, MAX_ANSWERS, MAX_CLIENT_ROUTES, MAX_HOST_ADDRESSES, MAX_INTERFACE_MACS, MAX_MEMBERS, MAX_PEER_MACS,
+    MAX_PREFIXES, MAX_REMOTE_VIPS, Member, MemberKey, NamedKey, PAGE_WORDS, PLANS, Picks, Ports, ROW_BLOCKS,
+    ROWS, ReplySource, SERVICE_KEYS, ServiceKey, ServiceValue, SynCopy, Written, stage,
 };
 use crate::backend_stats::{BackendStats, MAX_PAIRS, Pair, RowStarts};
+use crate::flow_keys::store_words;
 use crate::half_open_set::HalfOpenSet;
 use crate::lookup_results::Lookups;
 use crate::prefix_tries::Trie;
@@ -90,6 +91,9 @@ pub(crate) static INTERFACE_MACS: HashMap<u32, u64> =
 /// The MAC addresses of the members that use this host as a backend, little-endian. Only the tc hook reads them.
 #[map]
 pub(crate) static PEER_MACS: HashMap<u64, u32> = HashMap::with_max_entries(MAX_PEER_MACS, NO_PREALLOC);
+/// 1 while `PEER_MACS` may have entries. Not pinned.
+#[map]
+pub(crate) static HAS_PEER_MACS: Array<u32> = Array::with_max_entries(1, 0);
 /// The VIPs without a backend on this host, while `PEER_MACS` has entries. Not pinned.
 #[map]
 pub(crate) static REMOTE_VIPS: HashMap<[u64; 2], u32> =
@@ -105,11 +109,10 @@ pub(crate) static ECMP_GROUPS: Array<Hop> = Array::with_max_entries(PLANS * ECMP
 pub(crate) static FAILED: HashMap<FailedKey, u32> = HashMap::with_max_entries(BACKEND_KEYS, NO_PREALLOC);
 /// The picks of the services that balance by load: see [`crate::abi::picks_key`]. Not pinned.
 #[map]
-pub(crate) static PICKS: HashMap<u32, Picks> = HashMap::with_max_entries(BACKEND_KEYS, NO_PREALLOC);
+pub(crate) static PICKS: HashMap<u32, Picks> = HashMap::with_max_entries(SERVICE_KEYS, NO_PREALLOC);
 /// The source addresses of the services with source NAT: see [`crate::abi::picks_key`].
 #[map]
-pub(crate) static SOURCE_POOLS: HashMap<u32, SourcePool> =
-    HashMap::with_max_entries(BACKEND_KEYS, NO_PREALLOC);
+pub(crate) static SOURCE_POOLS: Array<SourcePool> = Array::with_max_entries(SERVICE_KEYS, 0);
 /// The flow that has each source.
 #[map]
 pub(crate) static SOURCE_INDEX: HashMap<SourceKey, FlowKey> = HashMap::with_max_entries(1024, NO_PREALLOC);
@@ -119,9 +122,9 @@ pub(crate) static SYNS: LruHashMap<FlowKey, SynCopy> = LruHashMap::with_max_entr
 /// The row tables, by block and row.
 #[map]
 pub(crate) static ROW_TABLE: Array<Row> = Array::with_max_entries(ROW_BLOCKS * ROWS, 0);
-/// The hashed backends, by block and hash slot: see [`crate::abi::pack_slot`].
+/// The hashed backends, by block and hash slot: see [`crate::abi::read_slot`].
 #[map]
-pub(crate) static SLOT_BLOCKS: Array<u64> = Array::with_max_entries(2 * BLOCK_WORDS, MAPPABLE);
+pub(crate) static SLOT_BLOCKS: Array<u64> = Array::with_max_entries(PAGE_WORDS, MAPPABLE);
 /// `BPF_F_NO_PREALLOC`: entries are allocated on demand. An IPv4 entry then occupies two adjacent cache lines in memory
 /// that the kernel maps with huge pages, and a nearly empty table uses little memory.
 const NO_PREALLOC: u32 = 1;
@@ -220,11 +223,7 @@ impl Work {
     /// Saves the packet for the next stage, with `words` as its key.
     #[inline(always)]
     pub(crate) fn keep(&mut self, packet: &Packet, words: [u64; 5]) {
-        let key = (&raw mut self.packet.key).cast::<u64>();
-        for (index, word) in words.into_iter().enumerate() {
-            // SAFETY: a key consists of five aligned words.
-            unsafe { key.add(index).write_volatile(word) };
-        }
+        store_words(&mut self.packet.key, words);
         let kept = &mut self.packet;
         kept.kind = packet.kind;
         kept.fragment = packet.fragment;

@@ -1,9 +1,10 @@
 //! Finds a packet's service, and checks that its client is allowed.
 
 use crate::abi::{
-    FRONT, HAS_BLOCKS, HAS_PORT_RANGES, Header, NO_BLOCK, ServiceKey, ServiceValue, front_index, vip_bit,
+    FRONT, HAS_BLOCKS, HAS_PORT_RANGES, HAS_SOURCE, HAS_SOURCE_POOLS, Header, NO_BLOCK, SOURCE_ADDRESSES,
+    ServiceKey, ServiceValue, first_of_eight, front_index, vip_bit,
 };
-use crate::flow_keys::{Aligned, halves};
+use crate::flow_keys::{Aligned, halves, opaque};
 use crate::maps::{EXTENSIONS, FRONT_SERVICES, PORT_RANGES, SERVICES, SOURCES};
 use crate::packet_access::read;
 use crate::prefix_tries::Query;
@@ -67,11 +68,37 @@ pub(crate) fn find_address(address: &[u8; 16], plan: u32) -> Option<&'static Ser
     unsafe { SERVICES.get(&key) }
 }
 
+/// Returns true if the table in front shows that the flow key `words` is for a source address, or for a service with source NAT.
+#[inline(always)]
+pub(crate) fn has_source_nat_in_front(header: &Header, plan: u32, words: [u64; 5]) -> bool {
+    if header.flags & HAS_SOURCE_POOLS == 0 {
+        return false;
+    }
+    // Otherwise LLVM would keep the intermediate results on the stack, for the lookup of the service that may follow.
+    let words = [0, 0, opaque(words[2]), opaque(words[3]), opaque(words[4])];
+    find_in_front(plan, words).is_some_and(|service| service.syn_flags & HAS_SOURCE != 0)
+        || pool_size_in_front(header, plan, [words[2], words[3]]).is_some()
+}
+
+/// Returns the size of the pool that has this address, if the table in front has it. No service has such an address.
+#[inline(always)]
+pub(crate) fn pool_size_in_front(header: &Header, plan: u32, address: [u64; 2]) -> Option<u8> {
+    if header.flags & HAS_SOURCE_POOLS == 0 {
+        return None;
+    }
+    front(plan, first_of_eight(address), 0, u32::from_ne_bytes(SOURCE_ADDRESSES))
+        .map(|value| value.index as u8)
+}
+
 #[inline(always)]
 fn find_in_front(plan: u32, words: [u64; 5]) -> Option<&'static ServiceValue> {
-    let [_, _, a, b, _] = words;
-    let front = FRONT_SERVICES.get(plan.wrapping_mul(FRONT).wrapping_add(front_index(a, b, port(words))))?;
-    (halves(&read(&front.address)) == (a, b) && u32::from_ne_bytes(read(&front.rest)) == rest(plan, words))
+    front(plan, [words[2], words[3]], port(words), rest(plan, words))
+}
+
+#[inline(always)]
+fn front(plan: u32, [a, b]: [u64; 2], port: u16, rest: u32) -> Option<&'static ServiceValue> {
+    let front = FRONT_SERVICES.get(plan.wrapping_mul(FRONT).wrapping_add(front_index(a, b, port)))?;
+    (halves(&read(&front.address)) == (a, b) && u32::from_ne_bytes(read(&front.rest)) == rest)
         .then_some(&front.value)
 }
 

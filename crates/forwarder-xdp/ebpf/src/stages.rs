@@ -10,6 +10,7 @@ mod reply;
 pub(crate) mod send;
 mod shared_vip;
 mod source_nat;
+mod source_nat_fast_path;
 mod syn_fast_path;
 pub(crate) mod write_flow_record;
 

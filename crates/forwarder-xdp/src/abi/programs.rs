@@ -38,8 +38,12 @@ pub mod stage {
     pub const TO_CLIENT: u32 = 16;
     /// Passes a first packet to the host's firewall.
     pub const ASK: u32 = 17;
+    /// The fast path for open IPv4 connections with source NAT.
+    pub const SNAT4: u32 = 18;
+    /// The fast path for open IPv6 connections with source NAT.
+    pub const SNAT6: u32 = 19;
     /// The number of stages.
-    pub const COUNT: u32 = 18;
+    pub const COUNT: u32 = 20;
 }
 
 /// The names of the XDP programs, indexed by stage. The attached program, [`ENTRY`], is not a stage. The names of the tc
@@ -64,6 +68,8 @@ pub const STAGES: [&str; stage::COUNT as usize] = [
     "phalanx_reply_resolve",
     "phalanx_to_client",
     "phalanx_ask",
+    "phalanx_snat4",
+    "phalanx_snat6",
 ];
 /// The program that is attached to the interfaces.
 #[cfg(not(target_arch = "bpf"))]

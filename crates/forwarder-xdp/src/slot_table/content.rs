@@ -5,7 +5,8 @@ use std::sync::Arc;
 use phalanx_flow::BackendIndex;
 use phalanx_forwarder::{PlanService, SlotSet, Slots};
 
-use crate::abi::REMAPPED;
+use super::block::Encoded;
+use crate::abi::{REMAPPED, pack_slot};
 
 /// Determines every value of a block.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -53,13 +54,13 @@ impl<'a> Wanted<'a> {
         Self { content: Content { slots: source(slots), remapped: versions }, slots, remapped, numbers }
     }
 
-    /// The value of every hash slot.
-    pub(crate) fn values(&self) -> Vec<u32> {
+    /// Computes every hash slot.
+    pub(crate) fn encode(&self) -> Encoded {
         let mut values = self.slots.expand(&|backend| number(self.numbers, backend));
         if let Some(set) = self.remapped {
             set.mark(&mut values, REMAPPED);
         }
-        values
+        Encoded::new(values.into_iter().map(pack_slot).collect())
     }
 }
 

@@ -126,7 +126,7 @@ impl<'a> View<'a, '_> {
     #[inline]
     fn fast_path(&self, decision: &mut Decision, packet: &Packet) -> bool {
         self.hash.set(flow_hash(self.plan().plan.seed, &packet.key));
-        let Some(Hit { backend, service, source, is_owner_report_due }) = hit(packet, self) else {
+        let Some(Hit { backend, service, source, is_owner_report_due, .. }) = hit(packet, self) else {
             return false;
         };
         let now_ms = self.batch.now_ms;

@@ -213,6 +213,7 @@ impl World {
         };
         let slots = |backend| Arc::new(Slots::all(BackendIndex(backend)));
         let service = |address: &str, port, protocol| PlanService {
+            backend_count: backends().len(),
             settings: ServiceSettings {
                 address: ip(address),
                 port,

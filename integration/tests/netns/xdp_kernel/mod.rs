@@ -435,7 +435,7 @@ fn frame_for_another_mac_is_passed_and_counted() {
     assert_eq!((site.returned(OTHER), site.returned(OUR_MAC)), (XDP_TX, XDP_PASS));
 }
 
-/// The ring has room for some 43,000 events of the 60,000 here.
+/// The ring has room for some 19,000 events of the 60,000 here.
 #[test]
 fn full_ring_counts_lost_events_and_a_scan_finds_every_flow() {
     const FLOWS: u32 = 60_000;

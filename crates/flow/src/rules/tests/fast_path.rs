@@ -7,7 +7,7 @@ use crate::decide::{Hit, hit, new_flow};
 use crate::packet::{Packet, test_packets};
 
 /// Segments with every combination of flags, with and without payload, as well as datagrams and pings.
-fn packets() -> Vec<Packet> {
+pub(super) fn packets() -> Vec<Packet> {
     let mut bytes = Vec::new();
     for family in [4, 6] {
         for flags in 0..=u8::MAX {
@@ -21,7 +21,7 @@ fn packets() -> Vec<Packet> {
 }
 
 /// Holders and other members, with and without a lease, during and outside a handover.
-fn worlds(flow: Option<FlowEntry>, failed: Option<BackendIndex>) -> Vec<World> {
+pub(super) fn worlds(flow: Option<FlowEntry>, failed: Option<BackendIndex>) -> Vec<World> {
     let mut worlds = Vec::new();
     for local in [OWNER, BACKUP, THIRD] {
         for leased in [true, false] {
@@ -68,16 +68,20 @@ fn hit_equals_the_full_decision() {
     assert!(hits > 1_000, "{hits}");
 }
 
-fn assert_equals_full_decision(packet: &Packet, world: &World, found: Hit) {
+pub(super) fn assert_equals_full_decision(packet: &Packet, world: &World, found: Hit) {
     let decision = decide(packet, &Arrival::WIRE, world);
     let previous = world.flow.unwrap();
     let reported = if found.is_owner_report_due { low(NOW_MS) } else { previous.last_reported_ms };
-    let seen = FlowEntry {
+    let mut seen = FlowEntry {
         last_seen_ms: NOW_MS,
         last_passed_ms: low(NOW_MS),
         last_reported_ms: reported,
         ..previous
     };
+    if found.has_source {
+        seen.position.note_client(packet);
+    }
+    assert_eq!((decision.has_source, decision.source), (found.has_source, found.source));
     let actual = (decision.verdict, decision.outcome, decision.action, decision.entry);
     let expected = (Verdict::Forward(found.backend), Outcome::Hit, Action::Update, seen);
     assert_eq!(actual, expected, "{world:?} {packet:?}");

@@ -16,9 +16,9 @@ use crate::decision_tables::{View, coarse_ms};
 use crate::flow_keys::{halves, in_words, of_words, opaque};
 use crate::hook::Hook;
 use crate::lookup_results::Lookups;
-use crate::maps::{ACTIVE, PEER_MACS, REMOTE_VIPS, Work};
+use crate::maps::{ACTIVE, HAS_PEER_MACS, PEER_MACS, REMOTE_VIPS, Work};
 use crate::packet_access::{AfterEthernet, PacketFrame, read, with_ethernet};
-use crate::services::is_service_address;
+use crate::services::{has_source_nat_in_front, is_service_address};
 
 /// The bytes that the fast paths read: the Ethernet, IP and TCP headers without options.
 const PLAIN_IPV4_HEADERS: usize = 54;
@@ -124,6 +124,10 @@ fn fast_path<H: Hook>(
     let words = in_words(&packet.key);
     let packet = &Packet { key: of_words(words, packet.key.family), ..packet };
     let plan = plans & 1;
+    // The microflow cache has no connections with source NAT.
+    if matches!(packet.kind, PacketKind::Tcp { .. }) && has_source_nat_in_front(header, plan, words) {
+        return to_source_nat(ctx, counters, packet);
+    }
     let lookups = Lookups::new();
     let view = View::<true>::new(header, plan, coarse_ms(counters), words, &lookups);
     let hash = flow_hash(FlowSeed(header.seed), &view.key(packet.key.family));
@@ -152,6 +156,9 @@ fn fast_path<H: Hook>(
         && !handed_off
         && let Some(hit) = hit(packet, &view)
     {
+        if hit.has_source {
+            return to_source_nat(ctx, counters, packet);
+        }
         (found.backend, reported) = (hit.backend, hit.is_owner_report_due);
     }
     if let Some(backend) = backend(plan, found.backend)
@@ -191,6 +198,15 @@ fn fast_path<H: Hook>(
     work.keep(packet, words);
     // Two separate calls, because the kernel turns a tail call with a constant index into a direct jump.
     if handed_off { tail_call(ctx, counters, stage::OPEN) } else { tail_call(ctx, counters, stage::GATHER) }
+}
+
+#[inline(always)]
+fn to_source_nat<H: Hook>(ctx: &H, counters: &mut CpuCounters, packet: &Packet) -> u32 {
+    if packet.key.family == 4 {
+        tail_call(ctx, counters, stage::SNAT4)
+    } else {
+        tail_call(ctx, counters, stage::SNAT6)
+    }
 }
 
 /// Parses the packets that the fast path cannot parse.
@@ -273,6 +289,9 @@ fn is_handed_off(packet: &Packet, words: [u64; 5], header: &Header) -> bool {
 /// which are for this member's own address, and its own programs' packets to the VIPs that have no backend here.
 #[inline(always)]
 fn is_balanced<H: Hook>(frame: &PacketFrame<'_, H>, header: &Header) -> bool {
+    if HAS_PEER_MACS.get(0).is_none_or(|has_any| *has_any == 0) {
+        return false;
+    }
     let Some(source) = frame.read::<8>(6) else { return false };
     if PEER_MACS.get_ptr(&(u64::from_le_bytes(source) & MAC_BITS)).is_none() {
         return false;

@@ -10,7 +10,7 @@ use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use phalanx_flow::key::{TCP, UDP};
 use phalanx_flow::packet::{Fragment, Frame as _, Packet, PacketKind, Reader as _};
-use phalanx_flow::{FlowKey, FlowSeed, flow_hash};
+use phalanx_flow::{FlowSeed, flow_hash};
 
 use super::entry_point::start_work;
 use super::{counters, header, tail_call, work};
@@ -19,7 +19,7 @@ use crate::abi::{
     LOOPBACK, MARK_KIND_AND_MEMBER, MARK_WITHOUT_DF, ServiceValue, answers_word, stage,
 };
 use crate::decision_tables::coarse_ms;
-use crate::flow_keys::in_map;
+use crate::flow_keys::{in_map, of_words, opaque, words};
 use crate::flow_tables::NO_EXIST;
 use crate::hook::Hook;
 use crate::maps::{ACTIVE, ADMITTED_MARK, ANSWERS, HOST_ADDRESSES, PERMITS};
@@ -72,9 +72,9 @@ pub(super) fn ask_stage<H: Hook>(ctx: &H) -> u32 {
         services::find(header, work.plan, words)
     };
     // Later fragments have no ports, and share the permit that their first one has got.
-    let fragment_key = packet.fragment_key();
-    let hash = hash(header, fragment_key.as_ref().unwrap_or(&packet.key));
-    let is_datagram = matches!(packet.kind, PacketKind::Datagram) && fragment_key.is_none();
+    let hash = permit_hash(header, packet, words);
+    let is_datagram =
+        matches!(packet.kind, PacketKind::Datagram) && matches!(packet.fragment, Fragment::Whole);
     if mark & MARK_KIND_AND_MEMBER == admitted_mark() {
         ctx.clear_mark();
         if is_datagram {
@@ -207,9 +207,14 @@ fn admitted_mark() -> u32 {
     ADMITTED_MARK.get(0).copied().unwrap_or(0)
 }
 
+/// Returns the hash of the packet's key, which is `words`, or that of its fragment key.
 #[inline(always)]
-fn hash(header: &Header, key: &FlowKey) -> u64 {
-    flow_hash(FlowSeed(header.seed), key)
+fn permit_hash(header: &Header, packet: &Packet, [a, b, c, d, mut tail]: [u64; 5]) -> u64 {
+    // The keys differ only in the last word. Choosing between whole keys, LLVM reads undefined registers, which the verifier refuses.
+    if let Some(key) = packet.fragment_key() {
+        tail = opaque(words(&key)[4]);
+    }
+    flow_hash(FlowSeed(header.seed), &of_words([a, b, c, d, tail], packet.key.family))
 }
 
 /// A permit has the upper half of its flow's hash, and the time at which it was granted.

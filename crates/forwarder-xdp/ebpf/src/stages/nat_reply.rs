@@ -283,7 +283,7 @@ fn route_to_host<H: Hook>(ctx: &H, family: u8, client: &[u8; 16]) -> Option<Rout
 
 /// Translates, counts and sends the reply. Returns `None`, with the frame unchanged, if the daemon must do that.
 #[inline(always)]
-pub(super) fn send<H: Hook>(
+fn send<H: Hook>(
     ctx: &H,
     counters: &mut CpuCounters,
     header: &Header,
@@ -296,18 +296,29 @@ pub(super) fn send<H: Hook>(
     let frame = &mut ctx.frame();
     let mtu = ctx.mtu_for(packet, route.mtu());
     match nat::forward(frame, packet, Side::Source, vip, Checksum::Complete, mtu, &route.link()) {
-        Ok(()) => {
-            let (first, second) = halves(&vip.address);
-            let rest = rest_of(u16::from_ne_bytes(vip.port), packet.key.protocol, packet.key.family);
-            let service = [0, 0, first, second, u64::from(rest) << 16];
-            if let Some(stats) = stats(header, plan, service, BackendIndex(REPLIES)) {
-                stats.count_packet(ctx, packet);
-            }
-            Some(if interface & TO_HOST != 0 { H::PASS } else { ctx.transmit(interface) })
-        }
+        Ok(()) => Some(transmit(ctx, header, plan, packet, vip, interface)),
         Err(EncapError::NoRoom) => Some(drop::<H>(counters, drops::TRANSMIT)),
         Err(EncapError::TooBig { .. } | EncapError::TtlExpired) => None,
     }
+}
+
+/// Counts a translated reply, and returns the verdict that sends it on the [`egress`] interface.
+#[inline(always)]
+pub(super) fn transmit<H: Hook>(
+    ctx: &H,
+    header: &Header,
+    plan: u32,
+    packet: &Packet,
+    vip: &Endpoint,
+    interface: u32,
+) -> u32 {
+    let (first, second) = halves(&vip.address);
+    let rest = rest_of(u16::from_ne_bytes(vip.port), packet.key.protocol, packet.key.family);
+    let service = [0, 0, first, second, u64::from(rest) << 16];
+    if let Some(stats) = stats(header, plan, service, BackendIndex(REPLIES)) {
+        stats.count_packet(ctx, packet);
+    }
+    if interface & TO_HOST != 0 { H::PASS } else { ctx.transmit(interface) }
 }
 
 /// Returns the route's interface, if the program can transmit on it.

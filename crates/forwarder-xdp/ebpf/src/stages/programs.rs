@@ -4,8 +4,8 @@ use aya_ebpf::macros::{classifier, xdp};
 use aya_ebpf::programs::{TcContext, XdpContext};
 
 use super::{
-    decide, entry_point, firewall, nat_reply, receive_hand_off, reply, send, source_nat, syn_fast_path,
-    write_flow_record,
+    decide, entry_point, firewall, nat_reply, receive_hand_off, reply, send, source_nat,
+    source_nat_fast_path, syn_fast_path, write_flow_record,
 };
 
 macro_rules! programs {
@@ -30,6 +30,8 @@ programs! {
     phalanx_v6, phalanx_tc_v6 => entry_point::v6_stage;
     phalanx_syn4, phalanx_tc_syn4 => syn_fast_path::syn4_stage;
     phalanx_syn6, phalanx_tc_syn6 => syn_fast_path::syn6_stage;
+    phalanx_snat4, phalanx_tc_snat4 => source_nat_fast_path::snat4_stage;
+    phalanx_snat6, phalanx_tc_snat6 => source_nat_fast_path::snat6_stage;
     phalanx_parse, phalanx_tc_parse => entry_point::parse_stage;
     phalanx_open, phalanx_tc_open => receive_hand_off::open_stage;
     phalanx_gather, phalanx_tc_gather => decide::gather_stage;

@@ -3,10 +3,11 @@
 use aya_ebpf::helpers::generated::bpf_fib_lookup;
 use phalanx_flow::checksum::fold;
 use phalanx_flow::encap::{
-    EncapError, HandOffHeader, LinkHeader, Outer, ecmp_bucket, encapsulate, hand_off, hand_off_overhead,
+    EncapError, HandOffHeader, LinkHeader, Outer, check_mtu_and_ttl, ecmp_bucket, encapsulate, hand_off,
+    hand_off_overhead,
 };
 use phalanx_flow::key::TCP;
-use phalanx_flow::nat::Side;
+use phalanx_flow::nat::{self, Checksum, Endpoint};
 use phalanx_flow::packet::{Packet, PacketKind, Reader as _};
 use phalanx_flow::{BackendIndex, MemberId, MemberSlot, Method, Requester, Verdict};
 
@@ -18,7 +19,7 @@ use crate::abi::{
 use crate::flow_keys::in_map;
 use crate::hook::{Hook, Tunnel};
 use crate::maps::{BACKENDS, ECMP_GROUPS, MEMBERS, Work};
-use crate::packet_access::{PacketFrame, load};
+use crate::packet_access::{PacketFrame, load, read};
 
 /// Sends the packet to its backend.
 #[inline(always)]
@@ -51,19 +52,34 @@ pub(super) fn forward_stage<H: Hook>(ctx: &H) -> u32 {
         work.why = punt::NAT_REQUEST;
         return tail_call(ctx, counters, stage::PUNT);
     }
-    if method == Method::Snat {
+    let packet = &work.packet;
+    let wrapped = if method == Method::Snat {
         // The service may have lost the prefix that the connection uses.
-        let Some(source) = source_nat::source_of(header, work) else {
+        let Some(source) =
+            source_nat::source_of(header, work).filter(|_| backend.family == packet.key.family)
+        else {
             return drop::<H>(counters, drops::NO_SERVICE);
         };
-        if let Err(error) = source_nat::translate(ctx, &work.packet, Side::Source, &source, hop.mtu) {
+        let mtu = ctx.mtu_for(packet, hop.mtu);
+        if let Err(error) = check_mtu_and_ttl(packet, mtu) {
             return sent(ctx, counters, work, &hop, Err(error));
         }
         source_nat::clamp_mss(ctx, header, work, hop.mtu);
-    }
-    let port = u16::from_be_bytes(backend.port_be);
-    let outer = Outer::new(method, backend.family, backend.source, backend.address, port, work.decision.hash);
-    let wrapped = to_backend(ctx, &work.packet, &outer, hop.mtu, &link(&hop));
+        let destination = Endpoint { address: read(&backend.address), port: backend.port_be };
+        nat::forward_both(
+            &mut ctx.frame(),
+            packet,
+            [&source, &destination],
+            Checksum::Complete,
+            mtu,
+            &link(&hop),
+        )
+    } else {
+        let port = u16::from_be_bytes(backend.port_be);
+        let outer =
+            Outer::new(method, backend.family, backend.source, backend.address, port, work.decision.hash);
+        to_backend(ctx, packet, &outer, hop.mtu, &link(&hop))
+    };
     // A punted packet is counted by the daemon.
     if let Some(stats) = stats
         && wrapped.is_ok()

@@ -11,20 +11,21 @@ use phalanx_flow::source_nat::{Claim, SYN_COPY_BYTES, SourcePool};
 use phalanx_flow::{BackendIndex, FlowKey, Method};
 
 use super::decide::finish;
-use super::nat_reply::{egress, find_route, punt, send};
+use super::nat_reply::{egress, find_route, punt, transmit};
 use super::reply::copy;
 use super::send::{backend, is_translatable};
-use super::{counters, header, tail_call, work};
-use crate::abi::{Header, LOOPBACK, picks_key, punt, stage};
+use super::{counters, drop, header, tail_call, work};
+use crate::abi::{CpuCounters, Header, LOOPBACK, drops, picks_key, punt, stage};
 use crate::decision_tables::View;
-use crate::flow_keys::in_map;
+use crate::flow_keys::{halves, in_map};
 use crate::hook::Hook;
 use crate::maps::{SOURCE_INDEX, SOURCE_POOLS, SYNS, Work};
 use crate::packet_access::read;
+use crate::route_cache::Route;
 use crate::{entry_lookup, flow_tables, services};
 
 /// Keeps these routes apart from those of NAT replies, whose presence in the cache says that the destination is a client.
-const CACHE_SCOPE: u32 = u32::MAX;
+pub(super) const CACHE_SCOPE: u32 = u32::MAX;
 
 /// Completes a decision that needs a claim.
 #[inline(always)]
@@ -68,6 +69,8 @@ pub(super) fn reply_gather_stage<H: Hook>(ctx: &H) -> u32 {
     let (Some(counters), Some(work)) = (unsafe { (counters(), work()) }) else { return H::DROP };
     let Some(header) = header(work.plan) else { return H::DROP };
     let view = View::<false>::new(header, work.plan, work.now_ms, [0; 5], &work.lookups);
+    // The stage that records then leaves the microflow cache alone.
+    work.decision.has_source = true;
     if gather_reply(
         &mut work.context,
         &mut work.claim,
@@ -106,29 +109,35 @@ pub(super) fn to_client_stage<H: Hook>(ctx: &H) -> u32 {
         && let ends = [&flow.destination, &flow.source]
         && let Some(route) = find_route(ctx, counters, header, work, ends, CACHE_SCOPE, true)
         && egress(ctx, route).is_some()
-        && translate(ctx, packet, Side::Destination, &Side::Source.of(flow), route.mtu()).is_ok()
+        && check_mtu_and_ttl(packet, ctx.mtu_for(packet, route.mtu())).is_ok()
     {
         clamp_mss(ctx, header, work, route.mtu());
-        if let Some(action) =
-            send(ctx, counters, header, work.plan, packet, &Side::Destination.of(flow), route)
-        {
+        let ends = [&Side::Destination.of(flow), &Side::Source.of(flow)];
+        if let Some(action) = send_to_client(ctx, counters, header, work.plan, packet, ends, route) {
             return action;
         }
     }
     punt(ctx, counters, work, punt::TO_CLIENT)
 }
 
-/// Translates the first of a packet's two sides. If the packet cannot be forwarded, it fails with the frame unchanged.
+/// Translates, counts and sends a reply. Returns `None`, with the frame unchanged, if the daemon must do that.
 #[inline(always)]
-pub(super) fn translate<H: Hook>(
+pub(super) fn send_to_client<H: Hook>(
     ctx: &H,
+    counters: &mut CpuCounters,
+    header: &Header,
+    plan: u32,
     packet: &Packet,
-    side: Side,
-    to: &Endpoint,
-    mtu: u16,
-) -> Result<(), EncapError> {
-    check_mtu_and_ttl(packet, ctx.mtu_for(packet, mtu))?;
-    nat::translate(&mut ctx.frame(), packet, side, to, Checksum::Complete)
+    [vip, client]: [&Endpoint; 2],
+    route: Route,
+) -> Option<u32> {
+    let interface = egress(ctx, route)?;
+    let mtu = ctx.mtu_for(packet, route.mtu());
+    match nat::forward_both(&mut ctx.frame(), packet, [vip, client], Checksum::Complete, mtu, &route.link()) {
+        Ok(()) => Some(transmit(ctx, header, plan, packet, vip, interface)),
+        Err(EncapError::NoRoom) => Some(drop::<H>(counters, drops::TRANSMIT)),
+        Err(EncapError::TooBig { .. } | EncapError::TtlExpired) => None,
+    }
 }
 
 /// Lowers the MSS if the packet is a SYN or a SYN-ACK.
@@ -153,11 +162,10 @@ pub(super) fn source_of(header: &'static Header, work: &Work) -> Option<Endpoint
 
 #[inline(always)]
 fn pool(plan: u32, service: u32) -> SourcePool {
-    // SAFETY: the active plan's entries are never changed.
-    unsafe { SOURCE_POOLS.get(&picks_key(plan, service)) }.copied().unwrap_or(SourcePool::NONE)
+    SOURCE_POOLS.get(picks_key(plan, service)).copied().unwrap_or(SourcePool::NONE)
 }
 
-impl SourceTables for View<'_, false> {
+impl<const FAST: bool> SourceTables for View<'_, FAST> {
     #[inline(always)]
     fn source_pool(&self, service: u32) -> SourcePool {
         pool(self.plan, service)
@@ -165,6 +173,11 @@ impl SourceTables for View<'_, false> {
 
     #[inline(always)]
     fn pool_size(&self, address: &[u8; 16]) -> u8 {
+        if let Some(size) =
+            services::pool_size_in_front(self.header, self.plan, halves(&read(address)).into())
+        {
+            return size;
+        }
         services::find_address(address, self.plan).map_or(0, |value| value.index as u8)
     }
 

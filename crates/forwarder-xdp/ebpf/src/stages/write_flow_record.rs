@@ -130,6 +130,10 @@ pub(super) fn store_fragment_ports(counters: &mut CpuCounters, key: &FlowKey, po
 #[inline(always)]
 fn update_microflow_cache(counters: &mut CpuCounters, header: &Header, work: &Work) {
     let decision = &work.decision;
+    // It never has a connection with source NAT, and its line is seldom in a CPU's cache.
+    if decision.has_source {
+        return;
+    }
     let Some(line) = &mut line(decision.hash, header) else { return };
     let microflow_key = MicroflowKey::new(decision.hash, work.plans, coarse_ms(counters));
     match decision.verdict {

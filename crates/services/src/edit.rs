@@ -410,6 +410,8 @@ impl Editor<'_> {
         let only_removes = desired.values().all(Option::is_none);
         if !only_removes {
             check_limits(self.forwarder, &after).map_err(|error| invalid("service", error.to_string()))?;
+            crate::check_memory(self.forwarder, &in_force(self.applied), &after)
+                .map_err(|error| invalid("service", error))?;
         }
         // Only what this edit causes is reported. Concurrent writes can leave an error, which must not block others.
         match self.validator.together(&after) {

@@ -18,7 +18,7 @@ use crate::configured::Configured;
 use crate::edit::unknown_service;
 use crate::protocol::CatalogRequest;
 use crate::store::StateDirectory;
-use crate::{history, lag};
+use crate::{check_memory, history, lag};
 
 pub(crate) type EditReply = oneshot::Sender<Result<Tagged<EditResult>, EditRefusal>>;
 
@@ -203,7 +203,7 @@ impl CatalogHandle {
     }
 }
 
-/// Returns the limit of this member's forwarder that its file and the catalog would exceed after a change, if any.
+/// Returns the limit of this member's forwarder or memory that its file and the catalog would exceed after a change, if any.
 fn exceeded_limit(
     applied: &Applied,
     change: Delta,
@@ -215,5 +215,7 @@ fn exceeded_limit(
     let (changed, mut keys) = (Applied::new(catalog, Some(applied)), HashSet::new());
     let all = configured.file_services().iter().chain(changed.services.iter());
     let services: Vec<ServiceSpec> = all.filter(|service| keys.insert(service.key())).cloned().collect();
-    check_limits(forwarder, &services).err().map(|error| error.to_string())
+    let limits = check_limits(forwarder, &services).map_err(|error| error.to_string());
+    let before = [configured.file_services(), &applied.services].concat();
+    limits.and_then(|()| check_memory(forwarder, &before, &services)).err()
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use phalanx_admin::{Reload, ReloadTrigger};
 use phalanx_admin_server::Credentials;
-use phalanx_config::{Config, ConfigError, first, read_text_from};
+use phalanx_config::{Config, ConfigError, ConfigErrorKind, first, read_text_from};
 use phalanx_forwarder::engine::wall_ms;
 use tokio::sync::{Mutex, mpsc, oneshot};
 
@@ -161,6 +161,26 @@ impl Reloader {
             }
             None => self.running.reload()?,
         };
+        self.check_memory(&config).map_err(|message| {
+            vec![ConfigError {
+                file: config.file.clone(),
+                line: 0,
+                field: "service".to_owned(),
+                kind: ConfigErrorKind::Value,
+                message,
+            }]
+        })?;
         Ok((config, Credentials::of(&self.running.admin)?))
+    }
+
+    fn check_memory(&self, new: &Config) -> Result<(), String> {
+        let Some(addresses) = &self.addresses else { return Ok(()) };
+        let configured = Arc::clone(&addresses.shared.status.load().configured);
+        let before = [&configured.services[..], &self.in_force.load().services].concat();
+        phalanx_services::check_memory(
+            self.running.forwarder.kind,
+            &before,
+            &[&configured.services[..], &new.services].concat(),
+        )
     }
 }

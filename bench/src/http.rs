@@ -18,6 +18,10 @@ use super::{cpu, snmp};
 
 /// wrk has no rate limit, so each of its connections waits this long on average between the handshake and the request.
 const MEAN_DELAY_MS: u32 = 20;
+/// Makes wrk open a new connection for each request.
+pub(super) const CLOSE: &str = "wrk.headers['Connection'] = 'close'\n";
+/// The size in bytes of the file `/large`.
+pub(super) const LARGE_BYTES: usize = 1_000_000;
 /// Prints the numbers of responses and of errors, and wrk's CPU seconds.
 const DONE: &str = r#"
 function done(summary)
@@ -55,7 +59,7 @@ impl Http {
             format!("function delay() return math.random({MEAN_DELAY_MS} / 2, {MEAN_DELAY_MS} * 3 / 2) end");
         let clients = load.rate * MEAN_DELAY_MS / 1000;
         let Report { responses, errors, cpu } =
-            wrk(&self.client, self.target, 1, clients, load.duration(), &delay)?;
+            wrk(&self.client, self.target, 1, clients, load.duration(), &format!("{CLOSE}{delay}"))?;
         let sent = self.segments_sent()? - segments;
         Ok(Tally {
             connections: responses as u64,
@@ -83,7 +87,7 @@ pub(super) struct Report {
     pub(super) cpu: Duration,
 }
 
-/// Runs wrk for `time`, which is whole seconds, with a new connection for each request. `lua` is added to its script.
+/// Runs wrk for `time`, which is whole seconds. `lua` is added to its script.
 pub(super) fn wrk(
     netns: &Netns,
     target: SocketAddr,
@@ -95,7 +99,7 @@ pub(super) fn wrk(
     let script = tempfile::NamedTempFile::new()?;
     fs::write(&script, [lua, DONE].concat())?;
     let mut wrk = Command::new("wrk");
-    wrk.args(["--threads", &threads.to_string(), "--header", "Connection: close", "--timeout", "5s"])
+    wrk.args(["--threads", &threads.to_string(), "--timeout", "5s"])
         .args(["--connections", &clients.to_string()])
         .args(["--duration", &time.as_secs().max(1).to_string(), "--script"])
         .arg(script.path())
@@ -118,9 +122,11 @@ pub(super) fn nginx(host: &Host, directory: &Path) -> Result<KillOnDrop> {
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|kind| format!("{kind}_temp_path {prefix}.{kind};"))
         .concat();
+    fs::write(format!("{prefix}.large"), vec![b'x'; LARGE_BYTES])?;
     let text = format!(
-        "daemon off; master_process off; pid {prefix}.pid; error_log stderr; events {{ worker_connections 4096; }}\n\
-         http {{ access_log off; {temporary} server {{ listen {SERVICE_PORT} backlog=4096; return 200 ok; }} }}\n"
+        "daemon off; master_process off; pid {prefix}.pid; error_log stderr; events {{ worker_connections 16384; }}\n\
+         http {{ access_log off; {temporary} server {{ listen [::]:{SERVICE_PORT} ipv6only=off backlog=4096; \
+         location / {{ return 200 ok; }} location = /large {{ alias {prefix}.large; }} }} }}\n"
     );
     fs::write(&file, text)?;
     let mut command = Command::new("nginx");

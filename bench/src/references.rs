@@ -40,6 +40,7 @@ impl Reference {
         let host = &world.members[0].netns;
         install_dnat(
             &world,
+            world.service(),
             &[SERVICE_PORT],
             layout.backends(&world).into_iter().map(|(address, _)| address),
         )?;
@@ -67,17 +68,18 @@ impl Reference {
 /// Makes the first member's host balance the VIP's `ports` over `backends`, with nftables DNAT and conntrack.
 pub(super) fn install_dnat(
     world: &World,
+    vip: IpAddr,
     ports: &[u16],
     backends: impl Iterator<Item = IpAddr>,
 ) -> Result<()> {
     let host = &world.members[0].netns;
     let map: Vec<_> = backends.enumerate().map(|(at, address)| format!("{at} : {address}")).collect();
     let ports: Vec<_> = ports.iter().map(u16::to_string).collect();
+    let family = if vip.is_ipv4() { "ip" } else { "ip6" };
     let rules = format!(
-        "table ip balancer {{ chain prerouting {{ type nat hook prerouting priority dstnat; \
-             ip daddr {} meta l4proto {{ tcp, udp }} th dport {{ {} }} \
+        "table {family} balancer {{ chain prerouting {{ type nat hook prerouting priority dstnat; \
+             {family} daddr {vip} meta l4proto {{ tcp, udp }} th dport {{ {} }} \
              dnat to numgen inc mod {} map {{ {} }}; }}; }}",
-        world.service(),
         ports.join(", "),
         map.len(),
         map.join(", ")

@@ -136,6 +136,7 @@ impl Testbed {
                 enable_forwarding(&site)?;
                 install_dnat(
                     &site.world,
+                    site.world.service(),
                     &SERVICES.map(|(_, port, _)| port),
                     [site.world.backends[0].v4].into_iter(),
                 )?;

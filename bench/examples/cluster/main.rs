@@ -7,6 +7,7 @@
 
 mod capacity;
 mod cost;
+mod cpu;
 mod held;
 mod overload;
 mod rates;
@@ -29,7 +30,7 @@ use phalanx_forwarder::ForwarderKind;
 
 use crate::traffic::Traffic;
 
-/// Measures clusters of real members in network namespaces. Needs root and nft, and for http, streams, requests and rates also nginx, wrk, HAProxy and PostgreSQL.
+/// Measures clusters of real members in network namespaces. Needs root and nft, and for cpu, http, streams, requests and rates also nginx, wrk, HAProxy and PostgreSQL.
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask bench cluster --")]
 struct Options {
@@ -49,16 +50,22 @@ struct Options {
     /// For streams and requests: also measure each method with `log_connections`.
     #[arg(long)]
     log_connections: bool,
+    /// For cpu: the units of work.
+    #[arg(long, value_enum, value_delimiter = ',', default_values = ["request", "download", "connection", "packet"])]
+    units: Vec<cpu::Unit>,
+    /// For cpu: the ways in which the network differs from the README's.
+    #[arg(long, value_enum, value_delimiter = ',')]
+    with: Vec<cpu::Difference>,
     /// The number of rounds. Capacity and overload have none.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=50))]
     rounds: u16,
-    /// The length of a turn, in seconds [default: 5; 2 for streams; 20 for requests; 15 for rates; 60 for held; 10 for capacity, overload and rest].
+    /// The length of a turn, in seconds [default: 5; 2 for streams; 4 for cpu; 20 for requests; 15 for rates; 60 for held; 10 for capacity, overload and rest].
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=180))]
     seconds: Option<u16>,
     /// Connections per second, instead of the workload's own rate. For capacity, the first rate to try.
     #[arg(long, value_parser = clap::value_parser!(u32).range(100..=1_000_000))]
     rate: Option<u32>,
-    /// The number of open connections for busy, held, idle, rest and restart, instead of the workload's own.
+    /// The number of open connections for busy, cpu, held, idle, rest and restart, instead of the workload's own.
     #[arg(long, value_parser = clap::value_parser!(u32).range(100..=10_000_000))]
     connections: Option<u32>,
     /// Spread the four members over this many sites, with `owner_site = "entry"`. For the workloads of synthetic traffic
@@ -114,6 +121,8 @@ enum Workload {
     Streams,
     /// HTTP requests of 32 clients through two members, each on a new connection, also beside HAProxy.
     Requests,
+    /// The CPU time of the balancers' machines for a unit of work, beside HAProxy and nftables. Needs an idle machine.
+    Cpu,
     /// The CPU time of the README's two daemons at 0, 100 and 1,000 short connections per second, beside HAProxy.
     Rates,
     /// The highest connection rate at which two members keep the number of unprotected flows bounded.
@@ -185,10 +194,10 @@ fn run(options: &Options) -> Result<()> {
     let candidates = candidates(options)?;
     let by_forwarder = || candidates.chunk_by(|one, other| one.forwarder == other.forwarder);
     for &workload in &options.workloads {
-        use Workload::{Capacity, Held, Http, Overload, Rates, Requests, Rest, Restart, Streams};
+        use Workload::{Capacity, Cpu, Held, Http, Overload, Rates, Requests, Rest, Restart, Streams};
         let has_one_site = matches!(
             workload,
-            Http | Capacity | Overload | Rates | Requests | Rest | Restart | Held | Streams
+            Http | Capacity | Cpu | Overload | Rates | Requests | Rest | Restart | Held | Streams
         );
         ensure!(
             options.sites.is_none() || !has_one_site,
@@ -216,6 +225,7 @@ fn run(options: &Options) -> Result<()> {
                 }
             }
             Workload::Requests => by_forwarder().try_for_each(|group| requests::run(options, group))?,
+            Workload::Cpu => by_forwarder().try_for_each(|group| cpu::run(options, group))?,
             Workload::Rates => by_forwarder().try_for_each(|group| rates::run(options, group))?,
             Workload::Rest => rest::run(options, &candidates)?,
             Workload::Held => held::run(options, &candidates)?,

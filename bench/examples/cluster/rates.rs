@@ -4,7 +4,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use phalanx_bench::pair::{Pair, Sample};
+use phalanx_bench::pair::{Balancer, Pair, Sample, Variant};
 
 use crate::table::{self, median};
 use crate::{Candidate, Options};
@@ -47,9 +47,11 @@ impl Turn {
 pub(crate) fn run(options: &Options, candidates: &[Candidate]) -> Result<()> {
     let first = &candidates[0];
     let mut names = vec!["HAProxy"];
-    let mut pairs = vec![Pair::haproxy(first.forwarder, &first.program)?];
+    let mut pairs =
+        vec![Pair::start(Balancer::Haproxy, Variant::default(), first.forwarder, &first.program)?];
     for Candidate { name, program, forwarder, .. } in candidates {
-        let pair = Pair::phalanx(*forwarder, program).context(name.clone())?;
+        let pair = Pair::start(Balancer::Phalanx("snat"), Variant::default(), *forwarder, program)
+            .context(name.clone())?;
         eprintln!("{name}: both daemons have used {:.2?} of CPU time to start", pair.sample()?.cpu);
         names.push(name);
         pairs.push(pair);

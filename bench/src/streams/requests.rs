@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 
 use super::Testbed;
-use crate::http::wrk;
+use crate::http::{CLOSE, wrk};
 use crate::{Metrics, snmp};
 
 /// The members have removed a closed connection's record and its source by this time after its end.
@@ -41,7 +41,7 @@ impl Testbed {
         let syns_before = self.retransmitted_syns()?;
         let cpu_before = self.cpu()?;
         let members_before = self.members_cpu()?;
-        let report = wrk(self.site.client(), self.target, THREADS, clients, time, "")?;
+        let report = wrk(self.site.client(), self.target, THREADS, clients, time, CLOSE)?;
         if self.site.pid(1).is_some() {
             sleep(REMOVED_WITHIN);
         }

@@ -87,6 +87,8 @@ struct Service {
     refused: u64,
     /// The time of the last test, and `refused` then.
     tested: Option<(Instant, u64)>,
+    /// The service was added to a VIP that had an open service, whose clients a move would put at risk.
+    is_addition: bool,
 }
 
 /// What a member knows about its firewall's stance on each service.
@@ -107,16 +109,24 @@ impl FirewallTests {
         self.services.retain(|key, _| services.contains(key));
         let Some(answers) = answers else {
             // A rule that is added later moves no VIP, because a ban is meant.
-            let open = Service { stage: Stage::Open, refused: 0, tested: None };
+            let open = Service { stage: Stage::Open, refused: 0, tested: None, is_addition: false };
             self.services.extend(services.iter().map(|key| (*key, open)));
             return Vec::new();
         };
+        let is_open = |service: &Service| matches!(service.stage, Stage::Open | Stage::Admitting(_));
+        let open_vips: BTreeSet<IpAddr> = self
+            .services
+            .iter()
+            .filter(|(_, service)| is_open(service))
+            .map(|(key, _)| key.address)
+            .collect();
         let mut due = Vec::new();
         for key in services {
             let service = self.services.entry(*key).or_insert(Service {
                 stage: Stage::Untested,
                 refused: 0,
                 tested: None,
+                is_addition: open_vips.contains(&key.address),
             });
             if matches!(service.stage, Stage::Admitting(_)) {
                 continue;
@@ -155,8 +165,9 @@ impl FirewallTests {
 
     /// The services whose port was never opened, so that a peer should take their VIPs.
     pub fn handicaps(&self) -> impl Iterator<Item = ServiceKey> {
-        let has_handicap =
-            |service: &Service| matches!(service.stage, Stage::Closed { is_handicap: true, .. });
+        let has_handicap = |service: &Service| {
+            !service.is_addition && matches!(service.stage, Stage::Closed { is_handicap: true, .. })
+        };
         self.services.iter().filter(move |(_, service)| has_handicap(service)).map(|(key, _)| *key)
     }
 
@@ -204,9 +215,16 @@ fn condition_of(spec: &ServiceSpec, state: &Service, setup: HostSetup) -> Option
         return None;
     }
     let share = if outcome == Outcome::RefusedMany { "at least half" } else { "all" };
+    let effect =
+        if state.is_addition { "" } else { ", so this member leaves the VIP to any peer that admits them" };
+    let hint = if outcome == Outcome::RefusedMadeUp && spec.allowed_sources.is_empty() {
+        "; if the port is open for other addresses, list them in allowed_sources"
+    } else {
+        ""
+    };
     let detail = format!(
-        "this host's firewall refuses {share} of the clients that were tried for service {service}, such as {example}, so \
-         this member leaves the VIP to peers that admit them; {remedy}"
+        "this host's firewall refuses {share} of the clients that were tried for service {service}, such as \
+         {example}{effect}; {remedy}{hint}"
     );
     let about = (Code::FirewallClosed, subject);
     Some(condition!(about, Severity::Warning, "firewall is closed for a service", detail, %service))
@@ -308,6 +326,33 @@ mod tests {
             }
             member.round(refused(packets), outcome);
             assert_eq!(member.state(), expected, "{situation}");
+        }
+    }
+
+    #[test]
+    fn closed_service_that_is_added_to_a_vip_in_use_is_reported_and_moves_no_vip() {
+        let admitting = Answers { refused: 0, admitted: Some(STRANGERS[0]) };
+        for (situation, earlier_round, is_same_vip, has_handicap) in [
+            ("beside an idle service", Some(refused(0)), true, false),
+            ("beside a busy service", Some(admitting), true, false),
+            ("at a VIP of its own", Some(admitting), false, true),
+            ("at the member's start", None, true, true),
+        ] {
+            let mut member = Member::new();
+            if let Some(answers) = earlier_round {
+                member.round(answers, Admitted);
+            }
+            let mut added = member.service.clone();
+            added.port += 1;
+            if !is_same_vip {
+                added.address = "192.0.2.200".parse().unwrap();
+            }
+            let tests = &mut member.tests;
+            let answers = |key| if key == added.key() { refused(0) } else { admitting };
+            tests.update(member.now, &[member.service.key(), added.key()].into(), Some(answers));
+            tests.handle_outcome(added.key(), RefusedMadeUp, Some(STRANGERS[0]));
+            assert_eq!(tests.handicaps().count() == 1, has_handicap, "{situation}");
+            assert_eq!(tests.conditions(&[added], HostSetup::Complete)[0].code, Code::FirewallClosed);
         }
     }
 

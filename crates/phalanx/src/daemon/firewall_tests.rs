@@ -42,7 +42,7 @@ pub(crate) struct FirewallReport {
     /// The VIPs that the member leaves to its peers.
     closed: BTreeSet<IpAddr>,
     /// A client that it has admitted to each of some services.
-    admitted: Vec<(ServiceKey, IpAddr)>,
+    pub(super) admitted: Vec<(ServiceKey, IpAddr)>,
 }
 
 pub(super) struct FirewallTester {

@@ -132,6 +132,13 @@ fn members_that_all_refuse_the_made_up_clients_serve_the_real_one() {
         site.until_served(Client::Known);
         site.problem_codes().is_empty()
     });
+
+    // Both firewalls refuse all made-up clients, so only the real one shows that they differ.
+    let standby = if holders(&site)[0] == 1 { 2 } else { 1 };
+    let disagrees = || text(&site.phalanx(standby, &["doctor"]).stdout).contains("admits it");
+    assert!(!disagrees());
+    set_rules(site.host(standby), BASICS);
+    assert!(disagrees());
 }
 
 #[test]

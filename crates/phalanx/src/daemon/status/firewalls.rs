@@ -70,7 +70,10 @@ impl MemberHandle {
             return Vec::new();
         }
         let status = self.shared.status.load_full();
-        let trials = self.made_up_trials(status.configured.outside_kubernetes());
+        let services = status.configured.outside_kubernetes();
+        let mut trials = self.trials_of_admitted_clients(services).await;
+        trials.extend(self.made_up_trials(services));
+        trials.truncate(MAX_PROBES);
         let answers = self.ask_firewalls(&trials).await;
         let refused =
             (0..).zip(&trials).filter(|(at, _)| answers.get(&self.local).is_some_and(|own| !own[*at]));
@@ -109,6 +112,17 @@ impl MemberHandle {
         })
     }
 
+    /// Returns the real clients that the peers have admitted. A rule for a routed subnet matches no made-up client.
+    async fn trials_of_admitted_clients(&self, services: &[ServiceSpec]) -> Vec<Trial> {
+        let reports = self.peers.ask_all(self.firewall_peers(), peer_rpc::Firewall(), Limits::DEFAULT).await;
+        let trial = |(service, client): (ServiceKey, IpAddr)| {
+            let spec = services.iter().find(|spec| spec.key() == service && spec.port != 0)?;
+            Some(Trial { name: spec.name.clone(), service, client })
+        };
+        let reports = reports.into_iter().filter_map(|(_, report)| report.ok());
+        reports.flat_map(|report| report.admitted).filter_map(trial).collect()
+    }
+
     fn made_up_trials(&self, services: &[ServiceSpec]) -> Vec<Trial> {
         let neighbourhood = Neighbourhood::read(&self.shared.status.load());
         let trials = |spec: &ServiceSpec| {
@@ -118,20 +132,25 @@ impl MemberHandle {
         services.iter().filter(|spec| spec.on_members.is_none()).flat_map(trials).take(MAX_PROBES).collect()
     }
 
-    /// Returns for each member that has answered whether it admits each trial. A member of 0.9 is not asked.
-    async fn ask_firewalls(&self, trials: &[Trial]) -> BTreeMap<MemberId, Vec<bool>> {
-        if trials.is_empty() {
-            return BTreeMap::new();
-        }
+    /// The peers that can answer for their firewalls. A member of 0.9 cannot.
+    fn firewall_peers(&self) -> Vec<MemberId> {
         let view = Arc::clone(&self.shared.status.load().view);
         let peers = view.members.iter().filter(|peer| {
             peer.id != self.local && !peer.predates(Release::V0_10) && !peer.is_unresponsive()
         });
+        peers.map(|peer| peer.id).collect()
+    }
+
+    /// Returns for each member that has answered whether it admits each trial.
+    async fn ask_firewalls(&self, trials: &[Trial]) -> BTreeMap<MemberId, Vec<bool>> {
+        if trials.is_empty() {
+            return BTreeMap::new();
+        }
         let request = peer_rpc::FirewallAdmits(trials.to_vec());
         let (firewall, own_trials) = (self.shared.firewall.clone(), trials.to_vec());
         let (own, replies) = tokio::join!(
             self.runtime.spawn_blocking(move || admits(&firewall, &own_trials)),
-            self.peers.ask_all(peers.map(|peer| peer.id).collect(), request, Limits::DEFAULT)
+            self.peers.ask_all(self.firewall_peers(), request, Limits::DEFAULT)
         );
         let replies = replies.into_iter().map(|(id, reply)| (id, reply.ok())).chain([(self.local, own.ok())]);
         let answers = replies.filter_map(|(id, reply)| Some((id, reply??)));

@@ -83,8 +83,8 @@ settings! {
         /// [one writer](failed-backends.md#one-writer). The other servers' failures are no problem while one passes.
         /// With `backends = "members"`, `phalanx wait --safe` does not wait for a second.
         ///
-        /// Default: `true` with `single_primary`, or if a TCP service names no role and its check
-        /// [evidently selects the primary](failed-backends.md#checks-that-imply-primary_only); otherwise `false`.
+        /// Default: `false`; `true` with `single_primary`, or if a TCP service names no role and its check
+        /// [evidently selects the primary](failed-backends.md#checks-that-imply-primary_only).
         pub primary_only: Option<bool>,
         /// If true, new connections wait while several undrained backends pass the check, so that a database gets no second
         /// writer. Open connections continue. It implies `primary_only`, and needs TCP, `[service.health]` and backends in

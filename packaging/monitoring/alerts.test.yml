@@ -131,6 +131,24 @@ tests:
       - expr: 'count(ALERTS{alertname="PhalanxMemberLost", alertstate="firing"})'
         eval_time: 9m
         exp_samples: [{ labels: "{}", value: 1 }]
+  - name: a failed check that follows from a role fires no alert, and a dead replica and a dead site do
+    interval: 1m
+    input_series:
+      - { series: 'phalanx_backend_healthy{instance="a", service="primary", backend="r"}', values: "0x20" }
+      - { series: 'phalanx_backend_failure_expected{instance="a", service="primary", backend="r"}', values: "1x20" }
+      - { series: 'phalanx_backend_healthy{instance="a", service="replicas", backend="r"}', values: "1x5 0x14" }
+      - { series: 'phalanx_backend_failure_expected{instance="a", service="replicas", backend="r"}', values: "0x20" }
+      - { series: 'phalanx_problems{job="p", code="site_unreachable", severity="warning"}', values: "1x20" }
+      - { series: 'phalanx_problems{job="p", code="site_unreachable", severity="critical"}', values: "0x5 1x14" }
+    promql_expr_test:
+      - expr: 'ALERTS'
+        eval_time: 4m
+        exp_samples: []
+      - expr: 'count by (alertname, service, severity) (ALERTS{alertstate="firing"})'
+        eval_time: 9m
+        exp_samples:
+          - { labels: '{alertname="PhalanxBackendUnhealthy", service="replicas", severity="warning"}', value: 1 }
+          - { labels: '{alertname="PhalanxSiteDown", severity="critical"}', value: 1 }
   - name: dropped lines of the connection log fire an alert, and suppressed ones do not
     interval: 1m
     input_series:

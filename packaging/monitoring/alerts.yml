@@ -49,6 +49,13 @@ groups:
         annotations:
           summary: "Members cannot reach site {{ $labels.site }}"
           description: "`phalanx members` shows which links are down, and `phalanx problems` what still works."
+      - alert: PhalanxSiteDown
+        expr: max by (job) (phalanx_problems{code="site_unreachable", severity="critical"}) > 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "All members of a site are down, so its clients fail"
+          description: "The site's servers still answer. `phalanx problems` at another site names it."
       - alert: PhalanxMemberLost
         # It leaves the members of unreachable sites to the alert above.
         expr: |
@@ -135,7 +142,10 @@ groups:
           summary: "The state directory of {{ $labels.instance }} is in memory"
           description: "A power failure would lose the applied services. Move member.state_dir to a disk."
       - alert: PhalanxBackendUnhealthy
-        expr: max by (service, backend) (phalanx_backend_healthy) == 0
+        # A replica fails the check for the primary by design, and the primary that for the replicas.
+        expr: |
+          max by (service, backend) (phalanx_backend_healthy) == 0
+          unless max by (service, backend) (phalanx_backend_failure_expected) == 1
         for: 1m
         labels: { severity: warning }
         annotations:

@@ -1,7 +1,7 @@
 // Builds the confirmation text and the request for each action. Does not use the DOM.
 
 import { differences } from "./history.js";
-import { backendKey } from "./model.js";
+import { backendKey, serviceNamed } from "./model.js";
 import { counted } from "./units.js";
 
 /**
@@ -129,8 +129,8 @@ function confirmMember({ members, status, services, label }, verb, id) {
  * @param {{ verb: Verb, service: string, backend: string }} target
  * @returns {Confirmation | null}
  */
-function confirmBackend({ services }, { verb, service, backend }) {
-  const found = services.find(({ name }) => name === service);
+function confirmBackend(snapshot, { verb, service, backend }) {
+  const found = serviceNamed(snapshot, service);
   if (found && verb === "add") {
     return {
       title: `Add a backend to ${service}`, button: "Add", fields: ["address", "weight", "author"], weight: DEFAULT_WEIGHT,

@@ -180,6 +180,10 @@ export interface VipStatus {
 export interface ServiceStatus {
   /** The service's name. */
   name: string;
+  /** The service's site, if it has exactly one. */
+  site?: string;
+  /** `NAME`, if the service is named `NAME-SITE` after its site. Requests accept it for all services that have it. */
+  common_name?: string;
   /** Where the service is defined. */
   source: ServiceSource;
   /** The VIP. */
@@ -258,6 +262,8 @@ export interface BackendStatus {
   port?: number;
   /** The backend's name, if it has one. */
   name?: string;
+  /** The backend's `site`, or else the site that has a VIP or a source prefix in the backend's LAN, if any. */
+  site?: string;
   /** The member whose own server this is. Present only if the service's backends are the members. `health` is then that member's result, and `spare` means that it is on standby. */
   member?: number;
   /** That member's priority for the VIP, unless it is unknown. */

@@ -14,8 +14,9 @@ import { actionButton, linkTo } from "./table.js";
  * @param {Snapshot} snapshot
  * @param {string | null} name
  */
-export function blocksOf({ status: { blocks = [] } }, name) {
-  return blocks.filter(({ service }) => name === null || service === null || service === name);
+export function blocksOf({ status: { blocks = [] }, entries }, name) {
+  const parts = entries.find((entry) => entry.name === name)?.parts ?? [];
+  return blocks.filter(({ service }) => name === null || service === null || service === name || parts.some((part) => part.name === service));
 }
 
 /**

@@ -103,7 +103,7 @@ function announce(problems) {
 function follow(now, name) {
   const isOpen = now !== null && !cluster.isUnauthorized;
   const isOverview = isOpen && name === null;
-  const service = isOpen && now.services.some((one) => one.name === name) ? `service=${encodeURIComponent(name ?? "")}` : "";
+  const service = isOpen && model.serviceNamed(now, name) ? `service=${encodeURIComponent(name ?? "")}` : "";
   const kinds = input("event-kinds").value;
   services.follow(isOpen ? ["v1/services"] : []);
   metrics.follow(isOverview ? [METRICS] : []);
@@ -147,7 +147,7 @@ function showOverview(now) {
   render(byId("site-links"), linkTable(now));
   render(byId("member-table"), memberTable(now, filter));
   render(byId("in-progress"), view.inProgress(now, metrics.value?.now ?? null));
-  render(byId("services-title"), [`Services (${number(now.status.services)})`]);
+  render(byId("services-title"), [`Services (${number(services.value ? now.entries.length : now.status.services)})`]);
   showFeed("service-list", services, () => serviceList(now, filter));
   showFeed("event-list", events, (value) => eventList(now, value, true));
   render(byId("blocks"), blockList(now, null));
@@ -169,7 +169,7 @@ function showDrops() {
  * @param {string} name
  */
 function showService(now, name) {
-  const service = now.services.find((one) => one.name === name);
+  const service = model.serviceNamed(now, name);
   render(byId("service-title"), [name]);
   showFeed("service-facts", services, () => (service ? serviceFacts(now, service) : [element("p", { class: "notice" }, "This member has no such service.")]));
   byId("service-details").hidden = !service;

@@ -5,7 +5,7 @@ import { abbreviate, exactDuration, roughDuration, timeOfDay } from "./units.js"
 /**
  * @typedef {import('./api').Members} Members
  * @typedef {import('./api').MemberStatus} MemberStatus
- * @typedef {import('./api').ServiceStatus} ServiceStatus
+ * @typedef {import('./api').ServiceStatus & { parts?: import('./api').ServiceStatus[] }} ServiceStatus
  * @typedef {import('./api').BackendStatus} BackendStatus
  * @typedef {import('./api').Usage} Usage
  * @typedef {import('./api').Overview} Overview
@@ -24,6 +24,7 @@ import { abbreviate, exactDuration, roughDuration, timeOfDay } from "./units.js"
  * @property {Overview} status
  * @property {Actions} actions whether this listener accepts actions
  * @property {ServiceStatus[]} services
+ * @property {ServiceStatus[]} entries the services, of which those with a common name are one that has them as its `parts`
  * @property {Problem[]} problems
  * @property {number[]} unasked the members whose problems are unknown
  * @property {boolean} isStale true if the members, the status and the problems may be outdated
@@ -69,7 +70,63 @@ export function snapshot(cluster, services, isStale) {
   const known = [...members.members, ...lost(members)];
   // A name that several members share identifies none of them.
   const names = new Map(known.filter(({ id, name }) => known.every((other) => other.id === id || other.name !== name)).map(({ id, name }) => [id, name]));
-  return { ...cluster, services, problems, unasked: missing, isStale, label: (id) => names.get(id) || String(id) };
+  return { ...cluster, services, entries: entries(services), problems, unasked: missing, isStale, label: (id) => names.get(id) || String(id) };
+}
+
+/**
+ * Returns the service with this name, or the one that stands for each site's.
+ * @param {Pick<Snapshot, "services" | "entries">} snapshot
+ * @param {string | null} name
+ */
+export function serviceNamed({ services, entries }, name) {
+  return services.find((one) => one.name === name) ?? entries.find((one) => one.name === name);
+}
+
+/**
+ * Groups the items with equal keys.
+ * @template T
+ * @param {T[]} items
+ * @param {(item: T) => string} key
+ */
+function grouped(items, key) {
+  /** @type {Map<string, [T, ...T[]]>} */
+  const groups = new Map();
+  for (const item of items) if (!groups.get(key(item))?.push(item)) groups.set(key(item), [item]);
+  return groups;
+}
+
+/**
+ * Combines the services that have a common name. Each backend has its worst state at any site, and the sum of its figures.
+ * @param {ServiceStatus[]} services
+ * @returns {ServiceStatus[]}
+ */
+function entries(services) {
+  return [...grouped(services, (service) => service.common_name ?? service.name)].map(([name, parts]) => {
+    if (parts.length === 1) return parts[0];
+    const backends = [...grouped(parts.flatMap((part) => part.backends), backendKey).values()].map((all) => {
+      const worst = all.reduce((a, b) => (WORST_FIRST[healthState(b).tone] < WORST_FIRST[healthState(a).tone] ? b : a));
+      return withUsageOf(all, { ...worst, spare: all.every((one) => one.spare) });
+    });
+    /** @param {"fail_open" | "refuses" | "uses_spares"} flag */
+    const any = (flag) => parts.some((part) => part[flag]);
+    return withUsageOf(parts, { ...parts[0], name, parts, backends, fail_open: any("fail_open"), refuses: any("refuses"), uses_spares: any("uses_spares") });
+  });
+}
+
+/**
+ * Gives `combined` the sum of several sites' figures, or none if those of one are unknown.
+ * @template {{ usage?: Usage }} T
+ * @param {{ usage?: Usage }[]} items
+ * @param {T} combined
+ */
+function withUsageOf(items, combined) {
+  /** @type {(a: any, b: any) => any} */
+  const add = (a, b) => (a === undefined || b === undefined ? a ?? b : typeof a === "number" ? a + b
+    : Object.fromEntries(Object.keys({ ...a, ...b }).map((key) => [key, add(a[key], b[key])])));
+  const known = items.flatMap(({ usage }) => usage ?? []);
+  if (known.length === items.length) combined.usage = known.reduce(add);
+  else delete combined.usage;
+  return combined;
 }
 
 /**
@@ -85,7 +142,8 @@ export function problemFinder(problems) {
     const key = service !== undefined ? `service ${service}` : vip !== undefined ? `vip ${vip}` : "";
     if (!index.get(key)?.push(problem)) index.set(key, [problem]);
   }
-  return ({ name, address, gateway }) => [`service ${name}`, `vip ${address}`, `vip ${gateway}`]
+  return (service) => (service.parts ?? [service])
+    .flatMap(({ name, address, gateway }) => [`service ${name}`, `vip ${address}`, `vip ${gateway}`])
     .flatMap((key) => index.get(key) ?? [])
     .sort((a, b) => WORST_FIRST[TONES[a.severity]] - WORST_FIRST[TONES[b.severity]]);
 }
@@ -139,7 +197,8 @@ export function settings(service) {
  * @param {ServiceStatus} service
  * @returns {{ tone: Tone, text: string } | null}
  */
-export function imbalance({ backends, uses_spares }) {
+export function imbalance({ backends, uses_spares, parts }) {
+  if (parts) return parts.map(imbalance).find((found) => found !== null) ?? null;
   const usable = backends.filter((one) => !one.drain && one.weight > 0 && one.health !== "unhealthy" && one.spare === uses_spares);
   const active = usable.reduce((sum, one) => sum + (one.usage?.active ?? 0), 0);
   const weight = usable.reduce((sum, one) => sum + one.weight, 0);

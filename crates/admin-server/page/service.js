@@ -1,7 +1,7 @@
 // Renders a service's settings and backends, on its own page.
 
 import * as model from "./model.js";
-import { actionButton, badge, cell, controls, heads, notes, occupancyCell, rateCell, verbs } from "./table.js";
+import { actionButton, badge, cell, controls, heads, linkTo, notes, occupancyCell, rateCell, verbs } from "./table.js";
 import { element } from "./dom.js";
 import { counted, number } from "./units.js";
 
@@ -17,8 +17,10 @@ const SOURCES = { file: "this member's configuration file", api: "the cluster's 
  * Renders a service's settings, its takeover, and how its VIP is advertised.
  * @param {Snapshot} snapshot
  * @param {model.ServiceStatus} service
+ * @returns {import('./dom.js').Tree[]}
  */
 export function serviceFacts(snapshot, service) {
+  if (service.parts) return service.parts.flatMap((part) => [element("h3", {}, `At ${part.site}: `, linkTo(part.name)), ...serviceFacts(snapshot, part)]);
   const vip = snapshot.status.vips.find((vip) => vip.address === service.address);
   const members = service.active_members === undefined ? "" : `; on the members, ${service.active_members} active`;
   const states = [...(service.takeover ? [model.takeoverState(service.takeover)] : []), ...model.advertisements(service, snapshot.label, vip)];
@@ -64,9 +66,10 @@ const RATES = /** @type {const} */ ([["New/s", "connections_per_second"], ["Pack
  */
 function backendTable({ label }, service, rows, totals) {
   const outcomes = service.protocol === "tcp" ? OUTCOMES : [];
-  const hasSources = service.method === "snat";
+  const hasSources = service.method === "snat" && !service.parts;
+  const hasSites = service.backends.some((backend) => backend.site !== undefined);
   const figures = ["Check", "Weight", ...(hasSources ? ["Sources"] : []), "Active", "Half-open", ...[...outcomes, ...RATES].map(([title]) => title)];
-  const head = heads(["Backend", "State"], figures, true);
+  const head = heads(["Backend", "State", ...(hasSites ? ["Site"] : [])], figures, true);
   /** @param {model.Usage | undefined} usage */
   const usageCells = (usage) => [
     cell("Active", usage?.active),
@@ -86,6 +89,7 @@ function backendTable({ label }, service, rows, totals) {
           { key, class: model.hasProblem(state.tone) && state.tone },
           element("th", { scope: "row" }, backend.name ?? key, backend.name !== undefined && element("span", { class: "address" }, key)),
           element("td", { class: "state-cell" }, badge(state)),
+          hasSites && element("td", { "data-name": "Site" }, backend.site ?? "-"),
           element("td", { class: "number", "data-name": "Check" }, checkTime(backend.check_ms)),
           cell("Weight", backend.weight),
           hasSources && occupancyCell("Sources", backend.sources),
@@ -95,7 +99,7 @@ function backendTable({ label }, service, rows, totals) {
         ...notes(key, head.length, remark || balanceRemark(backend), model.overridden(backend.overridden, label, service.source)),
       ];
     })),
-    totals !== undefined && element("tfoot", {}, element("tr", {}, element("th", { scope: "row" }, "Total"), element("td", { colspan: hasSources ? "4" : "3" }),
+    totals !== undefined && element("tfoot", {}, element("tr", {}, element("th", { scope: "row" }, "Total"), element("td", { colspan: String(3 + [hasSources, hasSites].filter(Boolean).length) }),
       ...usageCells(totals), element("td", {}))),
   );
 }

@@ -38,7 +38,7 @@ const FIGURES = [
  * @param {Snapshot} snapshot
  * @param {Filter} filter
  */
-export function serviceList({ services, problems }, filter) {
+export function serviceList({ entries: services, problems }, filter) {
   if (services.length === 0) return [element("p", { class: "none" }, "No services yet. Add one with ", element("code", {}, "phalanx apply"), ".")];
   const problemsOf = model.problemFinder(problems);
   const isCompact = services.length > DETAILED_SERVICES;
@@ -53,7 +53,7 @@ export function serviceList({ services, problems }, filter) {
       return { service, backends, problem, tone: problem && backends.tone !== "bad" ? problem.tone : backends.tone };
     })
     .filter(({ tone }) => !filter.problemsOnly || model.hasProblem(tone))
-    .filter(({ service }) => filter.words === "" || model.matches(filter.words, [service.name, model.endpoint(service),
+    .filter(({ service }) => filter.words === "" || model.matches(filter.words, [service.name, ...(service.parts ?? [service]).flatMap((part) => [part.name, model.endpoint(part)]),
       ...problemsOf(service).map(({ code }) => code), ...service.backends.flatMap((backend) => [model.backendKey(backend), backend.name ?? ""])]))
     .sort((a, b) => rank(a) - rank(b) || compareNames(a.service.name, b.service.name));
   if (rows.length === 0) return [element("p", { class: "none" }, "No services match the filter.")];
@@ -74,7 +74,7 @@ export function serviceList({ services, problems }, filter) {
     element("tbody", {}, ...shown.map(({ service, backends, problem, tone }) => element(
       "tr",
       { key: service.name, class: model.hasProblem(tone) && tone },
-      element("th", { scope: "row" }, linkTo(service.name), " ", element("span", { class: "address" }, model.endpoint(service))),
+      element("th", { scope: "row" }, linkTo(service.name), " ", element("span", { class: "address" }, (service.parts ?? [service]).map(model.endpoint).join(", "))),
       element("td", { class: "state-cell" }, badge(backends), problem ? badge(problem) : null),
       element("td", { class: "servers" }, backendStates(model.backendRows(service, problemsOf(service)), isCompact)),
       cell("Active", service.usage?.active),

@@ -72,7 +72,7 @@ pub(crate) async fn apply<S: CatalogSource>(
 
 /// Returns the definitions of services, in the form that `POST /v1/services` accepts.
 ///
-/// The response is TOML with `Accept: application/toml`. A caller who may only read gets `(not shown)` for
+/// The response is TOML with `Accept: application/toml`, and then has `site_addresses` where it can. A caller who may only read gets `(not shown)` for
 /// [the secrets of checks](../operate/security.md#secrets-in-health-checks).
 #[utoipa::path(
     get,
@@ -117,6 +117,7 @@ pub(crate) async fn export<S: AdminSource + CatalogSource>(
         preconditions.if_none_match = None;
     }
     let Tagged { mut value, etag } = source.export(sources).await?;
+    let has_local_sites = source.has_local_sites();
     if !caller.rights.taken {
         value.service.iter_mut().for_each(ServiceDefinition::hide_secrets);
     }
@@ -130,17 +131,17 @@ pub(crate) async fn export<S: AdminSource + CatalogSource>(
             return Err(ApiError::bad_parameter("site", error));
         }
     }
+    let to_toml =
+        if has_local_sites { ServiceDefinitions::to_folded_toml } else { ServiceDefinitions::to_toml };
     let mut response = match preconditions.short_response(etag.as_deref()) {
         Some(response) => response,
-        None if accepts(&headers, TOML) => large_response(move || toml_response(&value)).await,
+        None if accepts(&headers, TOML) => {
+            large_response(move || ([(header::CONTENT_TYPE, TOML)], to_toml(&value))).await
+        }
         None => large_response(|| Json(value)).await,
     };
     response.headers_mut().insert(header::VARY, HeaderValue::from_static("accept"));
     Ok(with_etag(response, etag.as_deref()))
-}
-
-fn toml_response(services: &ServiceDefinitions) -> Response {
-    ([(header::CONTENT_TYPE, TOML)], services.to_toml()).into_response()
 }
 
 /// Returns the definition of one service.

@@ -75,7 +75,6 @@ pub use crate::tokens::{TokenError, Tokens};
 pub struct AdminServer {
     stop: Option<watch::Sender<()>>,
     thread: Option<JoinHandle<()>>,
-    _socket: Option<SocketFile>,
 }
 
 impl AdminServer {
@@ -112,7 +111,7 @@ impl AdminServer {
                 let actions = actions.map(tokio::net::UnixListener::from_std).transpose()?;
                 let unix = async {
                     let Some(listener) = actions else { return };
-                    serve(Unix { listener, router: read_write }, IDLE_TIMEOUT, stopped.clone()).await;
+                    serve(Unix::new(listener, file, read_write), IDLE_TIMEOUT, stopped.clone()).await;
                 };
                 let health_listener = health_listener.map(TcpListener::from_std).transpose()?;
                 let pollers = async {
@@ -127,7 +126,7 @@ impl AdminServer {
             }
             runtime.shutdown_background();
         })?;
-        Ok(Self { stop: Some(stop), thread: Some(thread), _socket: file })
+        Ok(Self { stop: Some(stop), thread: Some(thread) })
     }
 }
 

@@ -7,8 +7,10 @@ use crate::Peer;
 use axum::Router;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio::sync::Mutex;
 
 use crate::credentials::Credentials;
+use crate::socket::{CHECK_EVERY, SocketFile};
 
 /// The first byte that a TLS client sends (RFC 8446 §5.1). No HTTP request begins with it.
 const TLS_HANDSHAKE: u8 = 22;
@@ -94,15 +96,30 @@ impl Listener for Pollers {
 
 /// The listener on `admin.socket`.
 pub(crate) struct Unix {
-    pub(crate) listener: UnixListener,
-    pub(crate) router: Router,
+    /// The listener, and its file if that is to be restored.
+    socket: Mutex<(UnixListener, Option<SocketFile>)>,
+    router: Router,
+}
+
+impl Unix {
+    pub(crate) fn new(listener: UnixListener, file: Option<SocketFile>, router: Router) -> Self {
+        Self { socket: Mutex::new((listener, file)), router }
+    }
 }
 
 impl Listener for Unix {
     type Accepted = UnixStream;
 
     async fn accept(&self) -> io::Result<UnixStream> {
-        Ok(self.listener.accept().await?.0)
+        let (listener, file) = &mut *self.socket.lock().await;
+        loop {
+            if let Ok(accepted) = tokio::time::timeout(CHECK_EVERY, listener.accept()).await {
+                return Ok(accepted?.0);
+            }
+            if let Some(restored) = file.as_mut().and_then(SocketFile::restore) {
+                *listener = UnixListener::from_std(restored)?;
+            }
+        }
     }
 
     async fn prepare(self: Arc<Self>, stream: UnixStream) -> io::Result<Client> {

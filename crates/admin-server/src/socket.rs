@@ -5,9 +5,13 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt as _, FileTypeExt as _, MetadataExt as _, PermissionsExt as _};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use socket2::{Domain, SockAddr, Socket, Type};
+
+/// The interval at which the socket's file is looked for. A clean-up of `/run` may delete it.
+pub(crate) const CHECK_EVERY: Duration = Duration::from_secs(2);
 
 /// Only the daemon's user and group have access, because any client can make the member leave.
 const MODE: u32 = 0o660;
@@ -65,6 +69,19 @@ fn remove_stale_socket(path: &Path, address: &SockAddr) -> anyhow::Result<()> {
     }
 }
 
+impl SocketFile {
+    /// Listens again if the file was deleted. A failure is left to the next call.
+    pub(crate) fn restore(&mut self) -> Option<UnixListener> {
+        if !fs::symlink_metadata(&self.path).is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+            return None;
+        }
+        let (listener, file) = listen(&self.path).ok()?;
+        tracing::warn!(path = %self.path.display(), "admin socket was deleted; listening again");
+        *self = file;
+        Some(listener)
+    }
+}
+
 impl Drop for SocketFile {
     fn drop(&mut self) {
         let is_ours = |found: &fs::Metadata| (found.dev(), found.ino()) == self.inode;
@@ -115,6 +132,19 @@ mod tests {
         let below_missing = directory.path().join("run/phalanx/admin.sock");
         let _held = listen(&below_missing).expect("the directory is created");
         UnixStream::connect(&below_missing).expect("it listens");
+    }
+
+    #[test]
+    fn deleted_socket_returns_with_its_directory() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("phalanx/admin.sock");
+        let (_deleted, mut file) = listen(&path).expect("a socket");
+        assert!(file.restore().is_none());
+        fs::remove_dir_all(directory.path().join("phalanx")).expect("remove");
+        let _listener = file.restore().expect("a new socket");
+        UnixStream::connect(&path).expect("it listens");
+        drop(file);
+        assert!(!path.exists());
     }
 
     #[test]

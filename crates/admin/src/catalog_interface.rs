@@ -128,6 +128,10 @@ pub trait CatalogSource: Send + Sync + 'static {
         &self,
         sources: &[ServiceSource],
     ) -> impl Future<Output = Result<Tagged<ServiceDefinitions>, Refusal>> + Send;
+    /// Returns true with `owner_site = "local"`, which `site_addresses` needs.
+    fn has_local_sites(&self) -> bool {
+        false
+    }
     /// Returns the latest revisions, at most `limit`.
     fn history(&self, limit: usize) -> impl Future<Output = Result<History, Refusal>> + Send;
     /// Returns the definition of one service. An applied service takes precedence here, because edits refer to it.

@@ -9,6 +9,11 @@ use crate::{
 };
 
 impl ServiceStatus {
+    /// Returns true if `name` is the service's own, or the one that it has in common with other sites' services.
+    pub fn is_called(&self, name: &str) -> bool {
+        self.name == name || self.common_name.as_deref() == Some(name)
+    }
+
     /// Formats the protocol, VIP and ports, such as `tcp 192.0.2.1:80` or `udp 192.0.2.1:all`.
     pub fn endpoint(&self) -> String {
         let Self { protocol, address, port, .. } = self;
@@ -52,6 +57,7 @@ impl BackendStatus {
             address,
             port,
             name: None,
+            site: None,
             member: None,
             priority: None,
             weight: 0,

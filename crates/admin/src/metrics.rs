@@ -103,6 +103,7 @@ metrics! {
     /// Without a lease, the member records nothing and hands off all new flows.
     LEASE_VALID = Gauge "phalanx_lease_valid" [] "1 while this member's lease is valid, else 0";
     BACKEND_HEALTHY = Gauge "phalanx_backend_healthy" ["service", "backend"] "1 while the backend is healthy or not checked, else 0";
+    BACKEND_FAILURE_EXPECTED = Gauge "phalanx_backend_failure_expected" ["service", "backend"] "1 while the backend is unhealthy only because its server has another role, as a replica has in the primary's service, else 0";
     BACKEND_WEIGHT = Gauge "phalanx_backend_weight" ["service", "backend"] "The backend's weight, from its definition or an override";
     BACKEND_DRAINED = Gauge "phalanx_backend_drained" ["service", "backend"] "1 while the backend is drained, ejected or has weight 0, else 0";
     /// The sum over the members counts each connection once.

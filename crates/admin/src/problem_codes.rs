@@ -136,6 +136,10 @@ codes! {
     SourcesRunLow = "sources_run_low" Warning clear_after 30
         "A backend with source NAT has over half of the connections that its source prefix allows"
         "Add backends, or use a prefix of 16 addresses";
+    /// See [backends that stand by](sites.md#backends-that-stand-by).
+    SourcePrefixBlocked = "source_prefix_blocked" Warning
+        "A spare or a backend at another site answers a member's checks but not the source prefix, so a failover to it would fail"
+        "Admit the prefix in the firewalls of the WAN and of the server, and route it back to the members";
     /// The problem is a warning once another member has taken over.
     BackendsUnreachable = "backends_unreachable" Critical
         "A member cannot reach the backends, so it takes no traffic"
@@ -229,6 +233,7 @@ codes! {
     // Members.
 
     /// `phalanx problems` and the web UI show it in place of the problems about that site's members.
+    /// It is critical if the site has a VIP of its own, and its servers answer for 10 s while none of its members does.
     /// See [unreachable sites](sites.md#unreachable-sites).
     SiteUnreachable = "site_unreachable" Warning raise_after 3
         "A member reaches no member of another site"
@@ -285,6 +290,7 @@ codes! {
         "The path between two members is too small for hand-offs of full-size packets"
         "Raise the MTU, or remove `cluster.handoff_fragment`";
     /// The problem is a warning for a host at another site to which the member sends no new connections.
+    /// With NAT and source NAT, a path is sound if it [clamps the MSS](limits.md#large-packets) to what it carries.
     /// See [MTU](../set-up/mtu.md#path-mtu-discovery).
     PathMtuBlackHole = "path_mtu_black_hole" Critical
         "The path to a member or a backend drops full-size packets without an ICMP error, so uploads hang"

@@ -247,6 +247,12 @@ pub struct VipStatus {
 pub struct ServiceStatus {
     /// The service's name.
     pub name: String,
+    /// The service's site, if it has exactly one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
+    /// `NAME`, if the service is named `NAME-SITE` after its site. Requests accept it for all services that have it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub common_name: Option<String>,
     /// Where the service is defined.
     #[serde(default)]
     pub source: ServiceSource,
@@ -358,6 +364,9 @@ pub struct BackendStatus {
     /// The backend's name, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
+    /// The backend's `site`, or else the site that has a VIP or a source prefix in the backend's LAN, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
     /// The member whose own server this is. Present only if the service's backends are the members. `health` is then
     /// that member's result, and `spare` means that it is on standby.
     #[serde(default, skip_serializing_if = "Option::is_none")]

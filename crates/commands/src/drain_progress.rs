@@ -40,16 +40,17 @@ pub(crate) struct DrainedBackend {
 }
 
 impl DrainedBackend {
-    /// Finds the backend that a drain request named.
-    pub(crate) fn find(services: &Services, service: Option<&str>, backend: &str) -> Option<Self> {
-        let mut services =
-            services.services.iter().filter(|one| service.is_none_or(|service| one.name == service));
-        services.find_map(|found| {
+    /// Finds the backend that a drain request named, in its service or in each site's.
+    pub(crate) fn find(services: &Services, service: Option<&str>, backend: &str) -> Vec<Self> {
+        let services =
+            services.services.iter().filter(|one| service.is_none_or(|service| one.is_called(service)));
+        let drained = services.filter_map(|found| {
             let name = backend.parse().ok().or_else(|| named(found, backend).next())?;
             let is_drained =
                 found.backends.iter().any(|one| name.selects(one.key()) && one.overridden.is_some());
             is_drained.then(|| Self::of(found, name))
-        })
+        });
+        drained.collect()
     }
 
     /// Finds the backends of all services on the host with this address, or with a backend of this name.
@@ -70,10 +71,14 @@ impl DrainedBackend {
     }
 
     /// Identifies a backend that was removed from `service`, and is therefore listed only while it has connections.
-    pub(crate) fn removed(services: &Services, service: &str, backend: &str) -> Option<Self> {
-        let name: BackendKey = backend.parse().ok()?;
-        let found = services.services.iter().find(|one| one.name == service)?;
-        Some(Self::of(found, name))
+    pub(crate) fn removed(services: &Services, service: &str, backend: &str) -> Vec<Self> {
+        let Ok(name) = backend.parse() else { return Vec::new() };
+        services
+            .services
+            .iter()
+            .filter(|one| one.is_called(service))
+            .map(|found| Self::of(found, name))
+            .collect()
     }
 
     fn service<'a>(&self, services: &'a Services) -> Option<&'a ServiceStatus> {
@@ -403,8 +408,8 @@ mod tests {
         idle.coverage = Some(Coverage { age_ms: 100, complete: true, ..Coverage::default() });
         idle.services[0].backends[0].drain = true;
         idle.services[0].backends[0].usage = Some(Usage { closing: 81, ..Usage::default() });
-        assert_eq!(DrainedBackend::find(&idle, Some("dns"), "10.0.2.21"), None);
-        let drained = DrainedBackend::find(&idle, None, "10.0.2.21").unwrap();
+        assert_eq!(DrainedBackend::find(&idle, Some("dns"), "10.0.2.21"), []);
+        let drained = DrainedBackend::find(&idle, None, "10.0.2.21").remove(0);
         let progress = |change: fn(&mut Services)| {
             let mut services = idle.clone();
             change(&mut services);
@@ -471,7 +476,7 @@ mod tests {
             ..backends[0].clone()
         };
         *backends = [(8080, 0), (8081, 2), (8082, 3)].map(backend).into();
-        let progress = |name| DrainedBackend::find(&services, None, name).unwrap().progress(&services, 0);
+        let progress = |name| DrainedBackend::find(&services, None, name)[0].progress(&services, 0);
         assert_eq!(progress("10.0.2.21"), DrainProgress::Waiting("10.0.2.21: 5 active, 0 closing".into()));
         assert!(matches!(progress("10.0.2.21:8080"), DrainProgress::Done(_)));
         assert!(matches!(progress("10.0.2.21:8081"), DrainProgress::Waiting(_)));

@@ -24,10 +24,21 @@ const RESET_STALL: Duration = Duration::from_secs(10);
 /// What is being drained.
 enum Drained {
     Backend(DrainedBackend),
-    /// A host's name, and its backends in each of its services.
+    /// The name of a host or a backend, and its backends in each of its services.
     Host(String, Vec<DrainedBackend>),
     Member(u32),
     Site(String),
+}
+
+impl Drained {
+    /// Returns `None` if no service has the backend.
+    fn backend(name: &str, mut found: Vec<DrainedBackend>) -> Option<Self> {
+        if found.len() > 1 {
+            Some(Self::Host(name.to_owned(), found))
+        } else {
+            found.pop().map(Self::Backend)
+        }
+    }
 }
 
 /// Waits for the drain that `order` has just begun, and returns a sentence that describes its end.
@@ -40,9 +51,8 @@ pub(crate) async fn after_order(client: &Client, order: &Order) -> anyhow::Resul
         (Some(backend), None) => {
             let found =
                 DrainedBackend::find(&get(client, SERVICES).await?, order.service.as_deref(), backend);
-            Drained::Backend(
-                found.with_context(|| format!("the drain of {backend} was cleared or has expired"))?,
-            )
+            Drained::backend(backend, found)
+                .with_context(|| format!("the drain of {backend} was cleared or has expired"))?
         }
         (None, None) => {
             order.site.clone().map_or(Drained::Member(order.member.unwrap_or_default()), Drained::Site)
@@ -55,9 +65,9 @@ pub(crate) async fn after_order(client: &Client, order: &Order) -> anyhow::Resul
 pub(crate) async fn after_removal(client: &Client, service: &str, backend: &str) -> anyhow::Result<String> {
     let began = Instant::now();
     let found = DrainedBackend::removed(&get(client, SERVICES).await?, service, backend);
-    let found =
-        found.with_context(|| format!("cannot wait for {backend}: service {service} is not in force"))?;
-    wait(client, &Drained::Backend(found), began).await
+    let found = Drained::backend(backend, found)
+        .with_context(|| format!("cannot wait for {backend}: service {service} is not in force"))?;
+    wait(client, &found, began).await
 }
 
 /// Ends a wait with an error after `timeout`.

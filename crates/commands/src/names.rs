@@ -57,7 +57,7 @@ pub(crate) async fn backend(
         return Ok(key);
     }
     let services: Services = client.call(Request::get("/v1/services")).await?;
-    let of = services.services.iter().filter(|one| service.is_none_or(|name| one.name == name));
+    let of = services.services.iter().filter(|one| service.is_none_or(|name| one.is_called(name)));
     let named = of.flat_map(|service| &service.backends).filter(|one| one.name.as_deref() == Some(text));
     let keys: Vec<BackendKey> = named.map(phalanx_admin::BackendStatus::key).collect();
     match keys[..] {

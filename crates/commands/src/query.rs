@@ -17,7 +17,7 @@ pub(crate) const SERVICES: &str = "/v1/services?wait=true";
 /// The arguments of `phalanx services`.
 #[derive(Debug, clap::Args)]
 pub struct Services {
-    /// Show only the service with this name.
+    /// Show only the service with this name, or each site's NAME-SITE.
     #[arg(value_name = "NAME")]
     name: Option<String>,
     /// Show this member's connections, packets and bytes per second, over the last few seconds.
@@ -71,13 +71,15 @@ pub(crate) async fn services(Services { name, rate, stats, daemon }: &Services) 
     let client = daemon.connection.for_query()?;
     let response = client.fetch(Request::get(SERVICES)).await?;
     let mut answer: phalanx_admin::Services = client.parse(&response)?;
-    answer.services.retain(|service| service.name == *name);
-    let Some(service) = answer.services.first() else {
+    answer.services.retain(|service| service.is_called(name));
+    if answer.services.is_empty() {
         anyhow::bail!("there is no service {}: `phalanx services` lists them", shown(name));
-    };
-    let (addresses, source) = ([Some(service.address), service.gateway], service.source_prefix);
+    }
     answer.vips.retain(|vip| {
-        addresses.contains(&Some(vip.address)) || source.is_some() && vip.source_prefix == source
+        answer.services.iter().any(|service| {
+            let is_source = vip.source_prefix.is_some() && vip.source_prefix == service.source_prefix;
+            is_source || [Some(service.address), service.gateway].contains(&Some(vip.address))
+        })
     });
     if daemon.json {
         print_json(&answer)

@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use phalanx_admin::{
-    Announcement, BackendHealth, BackendKey, MemberNames, Members, Override, ServiceSource, ServiceStatus,
-    Services, rough_duration,
+    Announcement, BackendHealth, BackendKey, MemberNames, Members, Override, ServiceStatus, Services,
+    rough_duration,
 };
 
 pub(crate) use self::catalog::{Detail, changes, history};
@@ -24,6 +24,7 @@ mod explain;
 mod on_call;
 mod overview;
 mod repeated_events;
+mod service_table;
 mod sites;
 mod traffic;
 
@@ -135,87 +136,8 @@ fn overridden(set: &Override, now_ms: u64, names: &MemberNames) -> String {
 
 /// Formats the output of `phalanx services`.
 pub(crate) fn services(answer: &Services, names: &MemberNames) -> String {
-    // A daemon that cannot count the cluster's connections reports the records in its own flow table.
-    let counts: &[&str] = if answer.coverage.is_some() { &["active", "closing"] } else { &["flows"] };
-    let head = ["service", "address", "method", "source", "backend", "weight", "drain", "health"];
-    let has_names =
-        answer.services.iter().flat_map(|service| &service.backends).any(|backend| backend.name.is_some());
-    let has_outcomes =
-        answer.services.iter().any(|service| service.usage.is_some_and(|usage| usage.handshakes.is_some()));
-    let outcomes: &[&str] =
-        if has_outcomes { &["half-open", "completed", "retried", "abandoned"] } else { &[] };
-    let mut rows: Vec<Vec<String>> = vec![
-        head.iter()
-            .chain(counts)
-            .chain(outcomes)
-            .chain(has_names.then_some(&"name"))
-            .map(|name| (*name).to_owned())
-            .collect(),
-    ];
-    for service in &answer.services {
-        let open = match (service.fail_open, service.uses_spares) {
-            (true, _) => " (failing open)",
-            (false, true) => " (on spares)",
-            (false, false) if service.refuses => " (refusing)",
-            (false, false) => "",
-        };
-        // Only a service's first row has these cells.
-        let mut cells = [
-            format!("{}{open}", service.name),
-            service.endpoint(),
-            service.method.clone(),
-            match service.source {
-                ServiceSource::File => "file",
-                ServiceSource::Api => "api",
-                ServiceSource::Kubernetes => "kubernetes",
-            }
-            .to_owned(),
-        ];
-        if service.backends.is_empty() {
-            rows.push([&cells[..], &["none".to_owned()]].concat());
-        }
-        for backend in &service.backends {
-            let mut row = std::mem::take(&mut cells).to_vec();
-            row.extend([
-                if backend.member.is_some() && backend.spare {
-                    format!("{} (standby)", backend.key())
-                } else {
-                    backend_label(backend.key(), backend.spare)
-                },
-                backend.weight.to_string(),
-                match (backend.removed, backend.drain) {
-                    (true, _) => "removed",
-                    (false, true) if backend.ejected => "ejected",
-                    (false, true) => "yes",
-                    (false, false) => "no",
-                }
-                .to_owned(),
-                match backend.health {
-                    BackendHealth::Unchecked if backend.awaits_check || backend.health_unknown => "unknown",
-                    BackendHealth::Unchecked => "-",
-                    BackendHealth::Healthy => "healthy",
-                    BackendHealth::Unhealthy => "UNHEALTHY",
-                }
-                .to_owned(),
-            ]);
-            match backend.usage {
-                Some(usage) => row.extend([usage.active, usage.closing].map(|count| count.to_string())),
-                None if answer.coverage.is_some() => row.extend(counts.iter().map(|_| "-".to_owned())),
-                None => row.push(backend.flows.to_string()),
-            }
-            match backend.usage.and_then(|usage| Some((usage.half_open, usage.handshakes?))) {
-                Some((half_open, of)) => {
-                    row.extend(
-                        [half_open, of.completed, of.retried, of.abandoned].map(|count| count.to_string()),
-                    );
-                }
-                None => row.extend(outcomes.iter().map(|_| "-".to_owned())),
-            }
-            row.extend(backend.name.clone());
-            rows.push(row);
-        }
-    }
-    let mut out = if answer.services.is_empty() { NO_SERVICES.to_owned() } else { columns(&rows) };
+    let mut out =
+        if answer.services.is_empty() { NO_SERVICES.to_owned() } else { service_table::table(answer) };
     out += &announcements(&answer.services);
     for service in &answer.services {
         for setting in settings(service) {
@@ -345,7 +267,7 @@ pub(crate) fn columns(rows: &[Vec<String>]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use phalanx_admin::{AdminSource as _, MemberNames, MemberStatus, SiteStatus};
+    use phalanx_admin::{AdminSource as _, MemberNames, MemberStatus, ServiceSource, SiteStatus};
 
     use super::*;
 
@@ -423,6 +345,8 @@ mod tests {
     fn vip_is_shown_as_advertised_or_with_a_reason() {
         let service = |name: &str, address: &str, reason: Option<&str>| ServiceStatus {
             name: name.into(),
+            site: None,
+            common_name: None,
             source: ServiceSource::File,
             address: address.parse().unwrap(),
             port: 80,

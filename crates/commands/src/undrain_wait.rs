@@ -38,6 +38,10 @@ pub(crate) async fn after_order(
         };
         let obstacle = match progress {
             Progress::Done(done) => return Ok(done),
+            Progress::DoneHere { done, warning } => {
+                print_error(&format!("warning: {warning}"));
+                return Ok(done);
+            }
             Progress::Waiting(obstacle) => obstacle,
         };
         if began.elapsed() >= timeout {
@@ -55,6 +59,11 @@ pub(crate) async fn after_order(
 enum Progress {
     Waiting(String),
     Done(String),
+    /// Nothing is left to wait for, but sites that cannot be asked use the backend too.
+    DoneHere {
+        done: String,
+        warning: String,
+    },
 }
 
 /// The lowest counts that each service's backend has shown. A server that has just stopped still counts as healthy.
@@ -88,6 +97,8 @@ fn of_backends(
     let except =
         format!(", except for {}", counted(kept, "backend that stays drained", "backends that stay drained"));
     let except = if kept == 0 { "" } else { &except };
+    let unknown: BTreeSet<&str> =
+        backends.extract_if(.., |(_, backend)| backend.health_unknown).map(|(service, _)| service).collect();
     let mut waiting = None;
     for (service, backend) in &backends {
         let counts = Counts { passed: backend.checks_passed, denied: backend.checks_denied };
@@ -98,22 +109,31 @@ fn of_backends(
             waiting = Some(format!("backend {} of service {service} {obstacle}", backend.key()));
         }
     }
-    Ok(match waiting {
-        Some(line) => Progress::Waiting(line),
-        None if backends.is_empty() => {
-            Progress::Done(format!("{name} stays drained, and takes no new connections"))
+    let done = match waiting {
+        Some(line) => return Ok(Progress::Waiting(line)),
+        None if backends.is_empty() && unknown.is_empty() => {
+            format!("{name} stays drained, and takes no new connections")
         }
-        None if backends.iter().all(|(_, backend)| backend.failure_expected) => Progress::Done(format!(
-            "{name} answers its checks, and takes new connections once it has the role{except}"
-        )),
+        None if backends.is_empty() => format!("the override of {name} is cleared{except}"),
+        None if backends.iter().all(|(_, backend)| backend.failure_expected) => {
+            format!("{name} answers its checks, and takes new connections once it has the role{except}")
+        }
         None if backends.iter().all(|(_, backend)| backend.standby) => {
-            Progress::Done(format!("{name} is usable, and on standby{except}"))
+            format!("{name} is usable, and on standby{except}")
         }
         None if backends.iter().all(|(_, backend)| backend.spare) => {
-            Progress::Done(format!("{name} is usable as a spare{except}"))
+            format!("{name} is usable as a spare{except}")
         }
-        None => Progress::Done(format!("{name} takes new connections{except}")),
-    })
+        None => format!("{name} takes new connections{except}"),
+    };
+    if unknown.is_empty() {
+        return Ok(Progress::Done(done));
+    }
+    let services = Vec::from_iter(unknown).join(", ");
+    let warning = format!(
+        "the health of {name} in {services} is unknown, because no site that checks it there responds"
+    );
+    Ok(Progress::DoneHere { done, warning })
 }
 
 /// Whether `order` has left the backend without new connections on purpose. The list may still show the drain that it cleared.
@@ -135,7 +155,7 @@ fn selected<'a>(services: &'a Services, order: &Order, name: &str) -> Vec<(&'a s
         backend.name.as_deref() == Some(name) || key.is_some_and(|key| key.selects(backend.key()))
     };
     let services =
-        services.services.iter().filter(|one| order.service.as_ref().is_none_or(|name| one.name == *name));
+        services.services.iter().filter(|one| order.service.as_ref().is_none_or(|name| one.is_called(name)));
     let all =
         services.flat_map(|service| service.backends.iter().map(|backend| (service.name.as_str(), backend)));
     let all = all.filter(|(_, backend)| !backend.removed);
@@ -160,8 +180,6 @@ fn obstacle(backend: &BackendStatus, before: Counts) -> Option<String> {
                 .as_ref()
                 .map_or_else(|| "is unhealthy".to_owned(), |reason| format!("is unhealthy ({reason})")),
         )
-    } else if backend.health_unknown {
-        Some("is used only by sites that this member cannot ask".to_owned())
     } else if backend.awaits_check || before.passed.is_some() && backend.checks_passed == before.passed {
         Some("has not passed its next check yet".to_owned())
     } else {

@@ -48,6 +48,7 @@ pub use lookalike_characters::{counted, describe_non_ascii, lookalike, printable
 pub use model::address_role::AddressRole;
 pub use model::arp_limit::{arp_limit, count_ipv4_addresses, unlimited_arp_note};
 pub use model::backend_settings::{BackendDefinition, BackendSpec};
+pub use model::backend_sites::BackendSites;
 pub use model::balance::{Balance, Spares};
 pub use model::bgp::{
     BgpConfig, BgpPeer, BgpRole, Community, Password, PeerAddress, PeerAsn, RouteAttributes,
@@ -55,6 +56,7 @@ pub use model::bgp::{
 pub use model::check_load::CheckKey;
 pub use model::check_settings::{HealthDefinition, HealthSpec};
 pub use model::claims::Claims;
+pub use model::common_name::{name_at_site, services_named};
 pub use model::definition::{
     Affinity, CheckProtocol, ForwardingMethod, ReplyLength, ServiceDefinitions, ServicePorts, StatusList,
     StatusRange,

@@ -24,6 +24,7 @@ pub(crate) mod service;
 pub(crate) mod service_fields;
 pub(crate) mod service_rules;
 mod service_sites;
+mod site_addresses;
 pub(crate) mod source_prefix;
 pub(crate) mod takeover;
 pub(crate) mod tracker;

@@ -19,7 +19,7 @@ use phalanx_admin::DoctorCheck;
 use phalanx_config::ServiceSpec;
 use phalanx_forwarder::Forwarder;
 
-pub use checks::source_prefix::silent_prefixes;
+pub use checks::source_prefix::{UnansweredSource, silent_prefixes, unanswered_sources};
 pub use facts::{Channels, Facts, FirewallDisagreement, HandOffPath, HostInfo, Peer, Quic};
 pub use findings::merge;
 pub use phalanx_host::path_mtu::black_holes::CLIENT_MTU;

@@ -6,6 +6,7 @@
 
 pub mod black_holes;
 pub mod cache;
+mod clamp;
 pub mod icmp_error;
 mod ping;
 

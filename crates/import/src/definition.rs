@@ -30,6 +30,20 @@ pub(crate) fn template(address: IpAddr, method: ForwardingMethod) -> ServiceDefi
     ServiceDefinition::new(address, ServicePorts::One(0), method)
 }
 
+/// Returns true for the name of a site that leaves room for those of its services.
+pub(crate) fn is_site_name(site: &str) -> bool {
+    (1..=32).contains(&site.len())
+        && site.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+}
+
+/// Makes a service that of one site, under the name that `site_addresses` would give it.
+pub(crate) fn keep_to_site(service: &mut ServiceDefinition, site: Option<&str>) {
+    if let Some(site) = site {
+        service.name = service.name.as_deref().map(|name| phalanx_config::name_at_site(name, site));
+        service.sites = vec![site.to_owned()];
+    }
+}
+
 /// Gives a service its backends, and makes their most common check the service's.
 pub(crate) fn set_backends(service: &mut ServiceDefinition, mut backends: Vec<BackendDefinition>) {
     // IPVS and HAProxy refuse new connections while all servers fail their checks.

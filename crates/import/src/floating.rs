@@ -101,6 +101,7 @@ pub(crate) fn import(
     let mut output = Output {
         validator: Validator::new(render::header(&member, options), host),
         services_only: options.services_only,
+        site: options.site.clone(),
         body: String::new(),
         keys: HashSet::new(),
         left_out: director.unusable,
@@ -147,6 +148,7 @@ struct OwnPort {
 struct Output<'a> {
     validator: Validator<'a>,
     services_only: bool,
+    site: Option<String>,
     body: String,
     /// The services in `body`.
     keys: HashSet<(IpAddr, Protocol, Ports)>,
@@ -265,7 +267,7 @@ impl Output<'_> {
         let problem = if self.keys.contains(&(address, Protocol::Tcp, Ports::All)) {
             Some("an earlier line has it".to_owned())
         } else {
-            self.validator.document(&text(location, Protocol::Tcp, Ports::All, template)).err()
+            self.validator.document(&self.text(location, Protocol::Tcp, Ports::All, template)).err()
         };
         if let Some(why) = problem {
             self.lose(location, &format!("address {address}"), &why);
@@ -279,7 +281,7 @@ impl Output<'_> {
                 template.all_down = Some(AllDown::Refuse);
                 template.health.clone_from(&own.check);
             }
-            match self.validator.document(&text(location, own.protocol, own.ports, &template)) {
+            match self.validator.document(&self.text(location, own.protocol, own.ports, &template)) {
                 Ok(_) => self.add(location, own.protocol, own.ports, &template),
                 Err(why) if own.check.is_some() => {
                     return Err(location.with(format!("its virtual server: {why}")));
@@ -295,9 +297,26 @@ impl Output<'_> {
         Ok(true)
     }
 
+    /// Returns the sections of the service that `template` becomes for these packets.
+    fn text(
+        &self,
+        location: &Location,
+        protocol: Protocol,
+        ports: Ports,
+        template: &ServiceDefinition,
+    ) -> String {
+        let mut service = definition::for_ports(protocol, ports, template.clone());
+        if service.health.as_ref().is_some_and(|check| selects_primary(check, ports)) {
+            role::set(&mut service, Some(DatabaseRole::Primary));
+        }
+        definition::keep_to_site(&mut service, self.site.as_deref());
+        render::service(location, &service)
+    }
+
     fn add(&mut self, location: &Location, protocol: Protocol, ports: Ports, template: &ServiceDefinition) {
         if self.keys.insert((template.address, protocol, ports)) {
-            self.body += &text(location, protocol, ports, template);
+            let text = self.text(location, protocol, ports, template);
+            self.body += &text;
             if self.services_only
                 && template.health.as_ref().is_some_and(|check| check.kind == CheckProtocol::Script)
             {
@@ -355,15 +374,6 @@ impl Tracker {
             ..self.program.clone().into_check()
         }
     }
-}
-
-/// Returns the sections of the service that `template` becomes for these packets.
-fn text(location: &Location, protocol: Protocol, ports: Ports, template: &ServiceDefinition) -> String {
-    let mut service = definition::for_ports(protocol, ports, template.clone());
-    if service.health.as_ref().is_some_and(|check| selects_primary(check, ports)) {
-        role::set(&mut service, Some(DatabaseRole::Primary));
-    }
-    render::service(location, &service)
 }
 
 fn selects_primary(check: &HealthDefinition, ports: Ports) -> bool {

@@ -11,7 +11,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
-use phalanx_config::Environment;
+use phalanx_config::{Environment, ServiceDefinition};
 
 use crate::files::{Files, MAX_BYTES};
 use crate::ipvs::Ports;
@@ -92,10 +92,16 @@ pub(crate) fn import(
         let source = options.sources.iter().find(|source| source.addr().is_ipv4() == vip.is_ipv4());
         service.definition.source = source.map(ToString::to_string);
         service.definition.interface = interfaces.get(&vip).cloned();
+        definition::keep_to_site(&mut service.definition, options.site.as_deref());
         let text = source.map(|_| render::service(&service.location, &service.definition));
         match accepted(text, &validator).inspect_err(|_| *notes = Notes::default())? {
             Ok(text) => {
                 body += &text;
+                if options.site.is_some() && has_writer_without_role(&service.definition) {
+                    let what = "each site chooses by itself between the server and its backups, as HAProxy does, so two servers \
+                                may take writes while the WAN is cut: use a check that only the primary passes";
+                    notes.review(&service.location, what);
+                }
                 limits::check(body.len(), MAX_BYTES, "bytes of configuration", &service.location)?;
                 converted.services.push(service);
             }
@@ -131,6 +137,12 @@ pub(crate) fn import(
     imported.warnings.extend(vips::warn_of_other_servers(&converted, options));
     imported.warnings.extend(vips::warn_of_remaining(&converted.services, &options.vips));
     Ok(imported)
+}
+
+fn has_writer_without_role(service: &ServiceDefinition) -> bool {
+    let regular = service.backend.iter().filter(|backend| backend.spare.is_none()).count();
+    let has_role = service.primary_only.or(service.replicas_only).or(service.may_be_empty).is_some();
+    regular == 1 && service.backend.len() > 1 && !has_role
 }
 
 /// Returns a service's text if the configuration reader accepts it, or else the reason. An invalid `--source` ends the import.

@@ -82,6 +82,8 @@ pub struct Options {
     pub config_id: String,
     /// Leaves out all sections but the services.
     pub services_only: bool,
+    /// The only site of the services, whose names then end in its own. It needs `services_only`.
+    pub site: Option<String>,
     /// The only real server of each virtual server is the machine itself.
     pub on_members: bool,
     /// HAProxy only: the source prefix of each address family.
@@ -203,6 +205,9 @@ fn run(
     host: &dyn Environment,
     notes: &mut Notes,
 ) -> Result<Imported, Refusal> {
+    if options.site.as_deref().is_some_and(|site| !definition::is_site_name(site)) {
+        return Err(Refusal::of_options("--site needs a name of 1 to 32 letters, digits, '-', '_' or '.'"));
+    }
     let mut texts = Vec::new();
     let mut bytes = 0;
     for input in inputs {
@@ -258,6 +263,7 @@ fn import_director(
     let interfaces = member::vip_interfaces(&director, &member, host, notes);
     for service in &mut services {
         service.settings.interface = interfaces.get(&service.settings.address).cloned();
+        definition::keep_to_site(&mut service.settings, options.site.as_deref());
     }
     let validator = Validator::new(render::header(&member, options), host);
     services = validator.accepted(services, notes)?;

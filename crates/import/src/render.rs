@@ -11,7 +11,7 @@ use crate::floating::{Hook, Tracker};
 use crate::notes::{At, Location};
 
 /// The order of the fields of a service or a backend. Any other field comes first, because the subsections must be last.
-const SERVICE_FIELDS: &str = "name address port protocol method source backends active priority preempt group takeover_delay \
+const SERVICE_FIELDS: &str = "name sites address port protocol method source backends active priority preempt group takeover_delay \
     on_move interface gue_port gateway stateless allowed_sources denied_sources affinity affinity_prefix affinity_timeout \
     balance idle_timeout mss slow_start retries all_down spares primary_only replicas_only may_be_empty log_connections previous \
     previous_method weight drain spare health backend";
@@ -41,6 +41,7 @@ pub(crate) fn header(member: &Member, options: &Options) -> String {
     );
     out.section("[member]");
     out.field("seeds", member.seeds.clone());
+    out.optional("site", options.site.clone());
     out.optional("answer_arp", member.answer_arp.then_some(true));
     out.optional("route_table", member.route_table);
     out.line("# A dry start: the members check the backends, but attract no traffic until this is true.");

@@ -71,6 +71,9 @@ pub struct ImportArgs {
     /// Print only the services, for `phalanx apply` on an existing cluster. No key is created.
     #[arg(long)]
     services_only: bool,
+    /// Print only the services, as those of this site in a cluster with several. Each is named NAME-SITE.
+    #[arg(long, value_name = "SITE")]
+    site: Option<String>,
     /// Each director lists only itself as a real server, as in a database pair. A file with only VRRP needs no option.
     #[arg(long)]
     on_members: bool,
@@ -103,7 +106,8 @@ fn import(args: ImportArgs) -> Result<String, String> {
             .map(|address| Previous { address: address.to_canonical(), method: args.previous_method }),
         marks: args.fwmark,
         config_id: args.config_id.unwrap_or_else(short_host_name),
-        services_only: args.services_only,
+        services_only: args.services_only || args.site.is_some(),
+        site: args.site,
         on_members: args.on_members,
         sources: args.source,
         vips: args.vip.iter().map(IpAddr::to_canonical).collect(),

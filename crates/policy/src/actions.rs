@@ -141,9 +141,10 @@ impl Actions<'_> {
         let targets = self.targets(order)?;
         let mut requests = Vec::new();
         let mut done = Done::default();
+        let mut sentences = Vec::new();
         for target in &targets {
             let (sentence, warning) = self.validate(order, target, value, (lasts, deadline))?;
-            done.done = sentence;
+            sentences.push(sentence);
             done.warnings.extend(warning);
             let request = |subject| OverrideRequest {
                 subject,
@@ -170,6 +171,7 @@ impl Actions<'_> {
                 }
             }
         }
+        done.done = sentences.join("; ");
         // A host with backends in several services gets one sentence for all of them.
         if let (Some(host), [_, _, ..]) = (&order.host, &targets[..]) {
             let services = targets.len();
@@ -372,9 +374,9 @@ impl Actions<'_> {
         name_lookup::describe_member(id, self.cluster.get(id).map(|member| member.address.ip()))
     }
 
-    /// Resolves what a request names. Only a host has several targets, one for each of its services.
+    /// Resolves what a request names. A host and a common name have a target for each of their services.
     fn targets(&self, order: &Order) -> Result<Vec<Target<'_>>, Refusal> {
-        let Some(host) = &order.host else { return Ok(vec![self.target(order)?]) };
+        let Some(host) = &order.host else { return self.named_targets(order) };
         let has_other = order.backend.is_some() || order.service.is_some() || order.member.is_some();
         refuse_if(
             has_other,
@@ -386,17 +388,16 @@ impl Actions<'_> {
     }
 
     /// Resolves the backends or the member that a request names.
-    fn target(&self, order: &Order) -> Result<Target<'_>, Refusal> {
+    fn named_targets(&self, order: &Order) -> Result<Vec<Target<'_>>, Refusal> {
         match (order.member, &order.backend) {
             (Some(id), None) if order.service.is_none() => {
                 let member = name_lookup::member(&self.cluster, id)?;
-                Ok(Target::Member(member.id))
+                Ok(vec![Target::Member(member.id)])
             }
             (None, Some(backend)) => {
-                let (service, backends) =
-                    name_lookup::backends(self.services, order.service.as_deref(), backend)
-                        .map_err(|refusal| name_lookup::suggest_member(refusal, &self.cluster, backend))?;
-                Ok(Target::Backends(service, backends))
+                let found = name_lookup::backends(self.services, order.service.as_deref(), backend)
+                    .map_err(|refusal| name_lookup::suggest_member(refusal, &self.cluster, backend))?;
+                Ok(found.into_iter().map(|(service, backends)| Target::Backends(service, backends)).collect())
             }
             _ => Err(Refusal::Invalid("backend", "specify either a backend or a member".to_owned())),
         }

@@ -47,9 +47,9 @@ impl Store<Unstored> for CatalogStore {
         self.save(&latest.applied.catalog)
     }
 
-    /// The log is folded when edits have paused.
+    /// The log is folded when edits have paused, and deleted files are written again.
     fn is_due(&self) -> bool {
-        self.log.is_some_and(|(_, at)| at.elapsed() >= FOLD_AFTER)
+        self.log.is_some_and(|(_, at)| at.elapsed() >= FOLD_AFTER) || self.directory.has_lost(FILE)
     }
 }
 

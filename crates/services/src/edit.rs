@@ -7,7 +7,7 @@ use phalanx_admin::{Document, Edit, EditRefusal, EditRequest, EditWarning, Field
 use phalanx_catalog::{Author, Stamp, Statement, Version};
 use phalanx_config::{
     BackendSpec, Claims, ConfigError, ConfigErrorKind, ConfigWarning, DocumentFormat, ForwarderKind,
-    ServiceSpec, Validated, Validator, check_limits, first, nearest, parse_socket, shown,
+    ServiceSpec, Validated, Validator, check_limits, first, nearest, parse_socket, services_named, shown,
 };
 use phalanx_flow::Method;
 use phalanx_forwarder::{BackendKey, ServiceKey};
@@ -23,6 +23,7 @@ const fn has_backends(service: &ServiceSpec) -> bool {
 mod sites;
 #[cfg(test)]
 mod tests;
+mod unmet_sites;
 
 /// What an edit is validated against.
 pub(crate) struct Editor<'a> {
@@ -42,6 +43,8 @@ pub(crate) struct Editor<'a> {
     pub(crate) reachable_sites: BTreeSet<String>,
     /// The sites of the members, if each has its own row table.
     pub(crate) local_sites: Vec<String>,
+    /// The member has `remote_seeds`, so the cluster has another site.
+    pub(crate) has_remote_seeds: bool,
 }
 
 /// The outcome of a valid edit.
@@ -90,6 +93,7 @@ impl Editor<'_> {
         self.check_preconditions(request)?;
         let mut warnings = Vec::new();
         let (mut desired, target) = self.desired(request, &mut warnings)?;
+        self.spare_unmet_sites(request, &mut desired, &mut warnings)?;
         let other_sites = self.removed_by_other_site(request, &desired);
         self.keep_to_sites(request, &mut desired)?;
         let versions = || self.stated(&desired).flat_map(Stated::versions);
@@ -251,11 +255,12 @@ impl Editor<'_> {
         request: &EditRequest,
         warnings: &mut Vec<EditWarning>,
     ) -> Result<(Desired, Option<String>), EditRefusal> {
-        let mut service = match &request.edit {
+        let mut services = match &request.edit {
             Edit::Acknowledge => return Ok((Desired::new(), None)),
             Edit::Rollback { revision } => return Ok((self.services_at(revision, warnings)?, None)),
             Edit::Apply { document: Document { text, format }, prune } => {
-                let services = accept(self.validator.services(text, *format), warnings)?;
+                let services = self.validator.services_of_site(text, *format, request.site.as_deref());
+                let services = accept(services, warnings)?;
                 // A generator that fails often yields a document without services.
                 if *prune && services.is_empty() && !request.force {
                     let message = "the document has no services, so pruning would remove every applied service; nothing \
@@ -276,8 +281,8 @@ impl Editor<'_> {
                 return Ok((desired, None));
             }
             Edit::RemoveService { service } => {
-                let identity = identity(self.existing(service)?);
-                return Ok((Desired::from([(identity.clone(), None)]), Some(identity)));
+                let services = self.existing(service, request)?;
+                return Ok(with_target(services.iter().map(|service| (identity(service), None)).collect()));
             }
             Edit::PutService { service, document: Document { text, format } } => {
                 let service = accept(self.validator.service(service, text, *format), warnings)?;
@@ -294,36 +299,61 @@ impl Editor<'_> {
                 }
                 return Ok((self.replacing(vec![service]), Some(identity)));
             }
-            Edit::PutBackend { service, backend, document: Document { text, format } } => {
-                let mut service = self.existing(service)?.clone();
-                let backend = accept(self.validator.backend(&service, backend, text, *format), warnings)?;
-                let has_name = |other: &&BackendSpec| {
-                    !other.name.is_empty() && other.name == backend.name && other.key() != backend.key()
-                };
-                if let Some(other) = service.backends.iter().find(has_name) {
-                    let message = format!(
-                        "the service already has a backend named {}, at {}: remove that first, or give another name",
-                        other.name,
-                        other.key()
-                    );
-                    return Err(invalid("service.backend.name", message));
-                }
-                match service.backends.iter_mut().find(|other| other.key() == backend.key()) {
-                    Some(existing) => *existing = backend,
-                    None => service.backends.push(backend),
-                }
-                service
+            Edit::PutBackend { service, backend, document } => {
+                self.with_backend(self.existing(service, request)?, backend, document, warnings)?
             }
             Edit::RemoveBackend { service, backend } => {
-                let mut service = self.existing(service)?.clone();
-                let index = find_backend(&service, backend)?;
-                service.backends.remove(index);
-                service
+                without_backend(self.existing(service, request)?, backend)?
             }
         };
-        service.apply_writer_defaults();
-        let identity = identity(&service);
-        Ok((Desired::from([(identity.clone(), Some(service))]), Some(identity)))
+        services.iter_mut().for_each(ServiceSpec::apply_writer_defaults);
+        Ok(with_target(services.into_iter().map(|service| (identity(&service), Some(service))).collect()))
+    }
+
+    /// Returns those of `services` that can use a backend, each with it.
+    fn with_backend(
+        &self,
+        services: Vec<ServiceSpec>,
+        key: &str,
+        Document { text, format }: &Document,
+        warnings: &mut Vec<EditWarning>,
+    ) -> Result<Vec<ServiceSpec>, EditRefusal> {
+        let has_several_sites = services.len() > 1;
+        let mut changed = Vec::new();
+        for mut service in services {
+            let mut own_warnings = Vec::new();
+            let backend = accept(self.validator.backend(&service, key, text, *format), &mut own_warnings)?;
+            if has_several_sites
+                && matches!(service.method, Method::L2 | Method::Nat)
+                && !service.is_at(&backend.site)
+            {
+                continue;
+            }
+            own_warnings.retain(|warning| !warnings.contains(warning));
+            warnings.extend(own_warnings);
+            let has_name = |other: &&BackendSpec| {
+                !other.name.is_empty() && other.name == backend.name && other.key() != backend.key()
+            };
+            if let Some(other) = service.backends.iter().find(has_name) {
+                let message = format!(
+                    "the service already has a backend named {}, at {}: remove that first, or give another name",
+                    other.name,
+                    other.key()
+                );
+                return Err(invalid("service.backend.name", message));
+            }
+            match service.backends.iter_mut().find(|other| other.key() == backend.key()) {
+                Some(existing) => *existing = backend,
+                None => service.backends.push(backend),
+            }
+            changed.push(service);
+        }
+        if changed.is_empty() {
+            let message =
+                "with this method, a backend serves only its own site: give it one of the service's sites";
+            return Err(invalid("service.backend.site", message.to_owned()));
+        }
+        Ok(changed)
     }
 
     /// Returns what the services were at a revision, for those that have changed since.
@@ -356,22 +386,34 @@ impl Editor<'_> {
         desired
     }
 
-    fn existing(&self, name: &str) -> Result<&ServiceSpec, EditRefusal> {
-        self.applied.find(name).ok_or_else(|| {
-            EditRefusal::Other(if self.file.iter().any(|service| service.name == name) {
-                Refusal::Conflict(format!(
-                    "service {name} is defined in the configuration file: edit the file on each member, or move the \
+    /// Returns the applied service with this name, or each site's. A request for one site gets only that site's.
+    fn existing(&self, name: &str, request: &EditRequest) -> Result<Vec<ServiceSpec>, EditRefusal> {
+        let mut found = match self.applied.find(name) {
+            Some(service) => vec![service],
+            None if self.file.iter().any(|service| service.name == name) => Vec::new(),
+            None => services_named(&self.applied.services, name),
+        };
+        if let Some(site) =
+            request.site.as_deref().filter(|site| found.iter().any(|one| one.has_only_site(site)))
+        {
+            found.retain(|service| service.has_only_site(site));
+        }
+        if !found.is_empty() {
+            return Ok(found.into_iter().cloned().collect());
+        }
+        Err(EditRefusal::Other(if !services_named(self.file, name).is_empty() {
+            Refusal::Conflict(format!(
+                "service {name} is defined in the configuration file: edit the file on each member, or move the \
                      service to the catalog with `phalanx apply`"
-                ))
-            } else if self.kubernetes.iter().any(|service| service.name == name) {
-                Refusal::Conflict(format!(
-                    "service {name} is defined in Kubernetes: change its Service with kubectl, or use `phalanx drain` for \
+            ))
+        } else if self.kubernetes.iter().any(|service| service.name == name) {
+            Refusal::Conflict(format!(
+                "service {name} is defined in Kubernetes: change its Service with kubectl, or use `phalanx drain` for \
                      one of its nodes"
-                ))
-            } else {
-                unknown_service(name, self.applied.services.iter().chain(self.file))
-            })
-        })
+            ))
+        } else {
+            unknown_service(name, self.applied.services.iter().chain(self.file))
+        }))
     }
 
     /// Checks the desired services against the file's, and against the rules that span services.
@@ -462,6 +504,29 @@ impl Editor<'_> {
         }
         Ok(())
     }
+}
+
+/// Adds the identity of the one service that an edit addresses, unless there are several.
+fn with_target(desired: Desired) -> (Desired, Option<String>) {
+    let target = desired.keys().next().filter(|_| desired.len() == 1).cloned();
+    (desired, target)
+}
+
+/// Returns those of `services` that have a backend, each without it.
+fn without_backend(services: Vec<ServiceSpec>, backend: &str) -> Result<Vec<ServiceSpec>, EditRefusal> {
+    let mut changed = Vec::new();
+    let mut unknown = None;
+    for mut service in services {
+        match find_backend(&service, backend) {
+            Ok(index) => {
+                service.backends.remove(index);
+                changed.push(service);
+            }
+            Err(refusal @ EditRefusal::Other(Refusal::Unknown(..))) => unknown = Some(refusal),
+            Err(refusal) => return Err(refusal),
+        }
+    }
+    unknown.filter(|_| changed.is_empty()).map_or(Ok(changed), Err)
 }
 
 /// Lists the services whose connections the desired state puts at risk.

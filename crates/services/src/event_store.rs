@@ -101,7 +101,9 @@ impl Writer {
     /// Writes what is new. The directory reports a failure, and the next call tries again.
     fn write(&mut self) {
         let (latest, new) = self.history.after(Some(self.written));
-        if latest == self.written {
+        if self.directory.has_lost(FILE) {
+            self.log_bytes = None;
+        } else if latest == self.written {
             return;
         }
         let (latest, log_bytes) = if let Some(bytes) = self.log_bytes.filter(|bytes| *bytes < MAX_LOG_BYTES) {

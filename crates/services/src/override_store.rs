@@ -68,4 +68,8 @@ impl Store<Arc<Overrides>> for Arc<StateDirectory> {
     fn write(&mut self, overrides: &Arc<Overrides>) -> Result<(), String> {
         self.save(FILE, &Stored { saved_at_ms: wall_ms(), overrides: overrides.to_wire(Instant::now()) })
     }
+
+    fn is_due(&self) -> bool {
+        self.has_lost(FILE)
+    }
 }

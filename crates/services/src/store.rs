@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::hash::Hasher as _;
 use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -39,9 +39,11 @@ pub struct StateDirectory {
     path: PathBuf,
     cluster: String,
     /// The directory, open and locked against other members on this host, or why it is unusable.
-    directory: Result<File, String>,
+    directory: Result<Mutex<Arc<File>>, String>,
     was_empty: bool,
     is_volatile: bool,
+    /// The sizes of each file and of its log, as this process has written them.
+    sizes: Mutex<BTreeMap<String, [u64; 2]>>,
     writes: Mutex<Writes>,
     reporter: Reporter,
     problems: Problems,
@@ -78,8 +80,9 @@ impl StateDirectory {
             path,
             was_empty,
             cluster: config.cluster.name.clone(),
-            directory,
+            directory: directory.map(|directory| Mutex::new(Arc::new(directory))),
             is_volatile,
+            sizes: Mutex::default(),
             writes: Mutex::default(),
             reporter: problems.reporter(),
             problems: problems.clone(),
@@ -102,6 +105,15 @@ impl StateDirectory {
     /// Returns true if the directory is in memory, so that a reboot empties it.
     pub const fn is_volatile(&self) -> bool {
         self.is_volatile
+    }
+
+    /// Returns true if a file that this process has written, or its log, has since been deleted or cut. Blocks.
+    pub(crate) fn has_lost(&self, name: &str) -> bool {
+        let Some([file, log]) = lock(&self.sizes).get(name).copied() else { return false };
+        let differs = |suffix, size| {
+            self.paths(name, suffix).any(|path| fs::metadata(path).map_or(0, |found| found.len()) != size)
+        };
+        differs("", file) || differs(LOG, log)
     }
 
     /// Returns the contents of each usable copy of a file. Unusable ones are set aside, as are another cluster's.
@@ -151,7 +163,12 @@ impl StateDirectory {
     /// Replaces a file and removes its log, and returns when that is on disk. After a failure or a crash, each copy has
     /// either its old or its new contents.
     pub(crate) fn save(&self, name: &str, value: &impl Serialize) -> Result<(), String> {
-        self.reported(name, |directory| self.replace(directory, name, &self.encode(value)?))
+        self.reported(name, |directory| {
+            let bytes = self.encode(value)?;
+            self.replace(directory, name, &bytes)?;
+            lock(&self.sizes).insert(name.to_owned(), [bytes.len() as u64, 0]);
+            Ok(())
+        })
     }
 
     /// Adds an entry to a file's log, and returns its size when it is on disk. After a failure, only [`Self::save`] may
@@ -164,15 +181,35 @@ impl StateDirectory {
                 file.write_all(&bytes)?;
                 file.sync_all()?;
             }
-            directory.sync_all().map(|()| bytes.len())
+            directory.sync_all()?;
+            if let Some([_, log]) = lock(&self.sizes).get_mut(name) {
+                *log += bytes.len() as u64;
+            }
+            // An entry is useless without what it builds on.
+            if self.has_lost(name) {
+                return Err(io::Error::other("another program has deleted or changed it"));
+            }
+            Ok(bytes.len())
         })
+    }
+
+    /// Returns the open directory. If it was deleted or replaced, this creates and locks the one that now has its path.
+    fn current(&self, directory: &Mutex<Arc<File>>) -> io::Result<Arc<File>> {
+        let mut directory = lock(directory);
+        let open = directory.metadata()?;
+        if !fs::metadata(&self.path).is_ok_and(|found| (found.dev(), found.ino()) == (open.dev(), open.ino()))
+        {
+            *directory = Arc::new(open_locked(&self.path)?);
+        }
+        Ok(Arc::clone(&directory))
     }
 
     /// Writes a file. A failure is a problem until a later write succeeds.
     fn reported<T>(&self, name: &str, write: impl FnOnce(&File) -> io::Result<T>) -> Result<T, String> {
         self.report(|writes| _ = writes.began.insert(name.to_owned(), Instant::now()));
         let result = self.directory.as_ref().map_err(String::clone).and_then(|directory| {
-            write(directory)
+            self.current(directory)
+                .and_then(|directory| write(&directory))
                 .map_err(|error| format!("cannot write {} ({error})", self.path.join(name).display()))
         });
         self.report(|writes| {

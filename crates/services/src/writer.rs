@@ -14,10 +14,8 @@ pub(crate) trait Store<T>: Send + 'static {
     /// Returns when `value` is on disk.
     fn write(&mut self, value: &T) -> Result<(), String>;
 
-    /// Returns true if the latest value should be written again.
-    fn is_due(&self) -> bool {
-        false
-    }
+    /// Returns true if the latest value should be written again. Blocks.
+    fn is_due(&self) -> bool;
 }
 
 /// The handle of the task that writes. Changes that arrive during a write share the next one.
@@ -99,7 +97,8 @@ async fn write_latest<T: Clone>(
         match tokio::time::timeout(RETRY_EVERY, latest.changed()).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return,
-            Err(_) if results.borrow().error.is_some() || store.is_due() => {}
+            Err(_) if results.borrow().error.is_some() => {}
+            Err(_) if tokio::task::block_in_place(|| store.is_due()) => {}
             Err(_) => continue,
         }
         let (count, Some(value)) = latest.borrow_and_update().clone() else { continue };

@@ -56,6 +56,9 @@ pub struct Selection {
     /// With source NAT, the address and port that the backend sees. It travels beside the selection.
     #[serde(skip)]
     pub source: Option<SocketAddr>,
+    /// The service that a member lists in place of `service`, because it is its own site's.
+    #[serde(skip)]
+    pub service_by_member: BTreeMap<MemberId, ServiceKey>,
 }
 
 /// The matching connections that one member reports. The order of the fields is the wire format, and readers ignore
@@ -172,7 +175,15 @@ impl Selection {
             owner: member,
             limit,
             source,
+            service_by_member: BTreeMap::new(),
         })
+    }
+
+    /// Returns the selection to send to a member.
+    #[must_use]
+    pub fn for_member(&self, id: MemberId) -> Self {
+        let service = self.service_by_member.get(&id).copied().or(self.service);
+        Self { service, service_by_member: BTreeMap::new(), ..self.clone() }
     }
 
     /// Applies the filters that do not depend on the connection's row.

@@ -276,6 +276,8 @@ impl AdminSource for Fake {
             coverage: (freshness == Freshness::Current).then(|| Coverage { warnings, ..Coverage::default() }),
             services: vec![ServiceStatus {
                 active_members: None,
+                site: None,
+                common_name: None,
                 name: "web".into(),
                 source: ServiceSource::File,
                 address: "192.0.2.1".parse().unwrap(),
@@ -302,6 +304,7 @@ impl AdminSource for Fake {
                 usage_complete: false,
                 may_be_empty: false,
                 backends: vec![BackendStatus {
+                    site: None,
                     member: None,
                     priority: None,
                     address: "10.0.2.21".parse().unwrap(),

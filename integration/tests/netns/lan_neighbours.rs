@@ -1,6 +1,6 @@
 //! What the members do to the other hosts and the switches of their LAN. Needs root.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, UdpSocket};
 use std::process::Output;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -71,6 +71,31 @@ fn address_of_another_host_is_refused() {
         assert_eq!((spare.status.code(), text(&spare.stderr)), (Some(0), String::new()));
         assert_outcome(&apply(&site, &taken, &["--take-addresses"]), 0, &["warning", &owner]);
     }
+}
+
+#[test]
+fn solicitation_of_a_vip_teaches_all_members_the_clients_new_mac_address() {
+    let site = start(true);
+    let vip = site.file.service;
+    assert_outcome(&apply(&site, &service(&site, &vip.to_string(), "method = \"l2\""), &[]), 0, &[]);
+    site.agreed_holder(Duration::ZERO);
+    let client = site.host(3).address(true);
+    let previous_mac = "02:00:00:00:01:50";
+    let entry_of = |id| ip(&site.host(id).netns, &format!("neighbour show {client}"));
+    for id in [1, 2] {
+        let entry = format!("{client} dev {INTERFACE} lladdr {previous_mac} nud stale");
+        ip(&site.host(id).netns, &format!("neighbour replace {entry}"));
+        assert!(entry_of(id).contains(previous_mac));
+    }
+
+    ip(&site.host(3).netns, &format!("neighbour flush {vip}"));
+    // The kernel solicits from the source address of the packet that waits.
+    let socket = site.host(3).netns.enter(|| UdpSocket::bind((client, 0))).expect("enter").expect("a socket");
+    socket.send_to(b"hello", (vip, 9)).expect("send");
+    let new_mac = mac(site.host(3)).to_string();
+    until("both members have the new MAC address", || {
+        [1, 2].iter().all(|id| entry_of(*id).contains(&new_mac))
+    });
 }
 
 #[test]

@@ -651,3 +651,20 @@ test("members show their site's drain, and the responding one its BGP peerings",
   const shown = text(memberTable({ ...now, status: { ...now.status, peerings, drained_sites: [{ site: "paris", overridden }] } }, ALL));
   assert.match(shown, /oslo .* BGP with 10\.0\.1\.1 is established, 2 routes, BFD up; BGP with 10\.0\.1\.2 is down: BFD went down 2 .* site paris: drain, set by alice/);
 });
+
+test("the services of several sites that have a common name are one entry", () => {
+  const part = (/** @type {string} */ site, /** @type {Partial<model.BackendStatus>} */ state) =>
+    service(`web-${site}`, [backend("10.0.2.1", { site: "a", ...state })], { site, common_name: "web", usage: usage(5) });
+  const now = snapshot({
+    services: [part("a", {}), part("b", { health: "unhealthy", spare: true }), service("mail", [])],
+    problems: [problem("service_on_spares", { service: "web-b" })],
+  });
+  assert.deepEqual(now.entries.map(({ name }) => name), ["web", "mail"]);
+  const [web] = now.entries;
+  if (!web) throw new Error("no entry");
+  assert.deepEqual([model.serviceNamed(now, "web"), model.serviceNamed(now, "web-b")], [web, now.services[1]]);
+  assert.deepEqual(web.backends.map((one) => [one.health, one.spare, one.usage?.active]), [["unhealthy", false, 10]]);
+  assert.equal(model.problemFinder(now.problems)(web).length, 1);
+  assert.match(serviceFacts(now, web).map(textOf).join(" "), /At a: web-a.*At b: web-b/);
+  assert.match(backendList(now, web).map(textOf).join(" "), /Site/);
+});

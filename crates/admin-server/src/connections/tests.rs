@@ -183,7 +183,7 @@ async fn unix_socket_identifies_the_user() {
     let path = directory.path().join("admin.sock");
     let router = Router::new().route("/", get(async |Extension(peer): Extension<Peer>| peer.to_string()));
     let (_stop, stopped) = watch::channel(());
-    tokio::spawn(serve(Unix { listener: UnixListener::bind(&path).unwrap(), router }, TIMEOUT, stopped));
+    tokio::spawn(serve(Unix::new(UnixListener::bind(&path).unwrap(), None, router), TIMEOUT, stopped));
     let peer = get_root(UnixStream::connect(&path).await.unwrap()).await;
     assert!(peer.ends_with(" on the Unix socket"), "{peer}");
 }
@@ -220,5 +220,5 @@ async fn half_close_cancels_a_request_only_where_changes_are_accepted() {
     let path = directory.path().join("admin.sock");
     let listener = UnixListener::bind(&path).unwrap();
     let stream = UnixStream::connect(&path).await.unwrap();
-    assert_eq!(response_after_half_close(Unix { listener, router }, stream).await, "");
+    assert_eq!(response_after_half_close(Unix::new(listener, None, router), stream).await, "");
 }

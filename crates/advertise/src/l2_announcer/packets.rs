@@ -126,6 +126,20 @@ pub(super) fn parse_ndp(packet: &[u8], from: Mac) -> Option<Parsed> {
     }
 }
 
+/// Parses a neighbour solicitation that names its sender's MAC address in an option (RFC 4861 §4.3).
+pub(super) fn parse_solicitation(packet: &[u8]) -> Option<Query> {
+    let query = parse_ndp(packet, [0; 6])?.query.filter(|query| !query.is_probe())?;
+    let length = usize::from(u16::from_be_bytes([packet[4], packet[5]]));
+    let mut options = packet.get(40 + 24..40 + length)?;
+    loop {
+        match *options {
+            [1, 1, ..] => return Some(Query { mac: *options[2..].first_chunk()?, ..query }),
+            [_, units @ 1..=u8::MAX, ..] => options = options.get(8 * usize::from(units)..)?,
+            _ => return None,
+        }
+    }
+}
+
 /// Builds the reply that maps the requested address to `mac`.
 pub(super) fn reply(query: &Query, mac: Mac, is_router: bool) -> Vec<u8> {
     match (query.address, query.requester) {
@@ -236,6 +250,17 @@ fn icmpv6_checksum(source: Ipv6Addr, destination: Ipv6Addr, message: &[u8]) -> u
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn solicitation_names_its_senders_mac_address_unless_it_is_damaged() {
+        let [vip, own] = ["2001:db8::100", "2001:db8::50"].map(|text| text.parse().unwrap());
+        let mac = [2, 0, 0, 0, 1, 0x50];
+        let frame = super::request(vip, None, (own, mac)).unwrap();
+        let packet = &frame[14..];
+        assert_eq!(parse_solicitation(packet), Some(Query { address: vip, requester: own, mac }));
+        assert!((0..packet.len()).all(|length| parse_solicitation(&packet[..length]).is_none()));
+        assert_eq!(parse_solicitation(&announcement(vip, mac, false)[14..]), None);
+    }
 
     const OURS: Mac = [2, 0, 0, 0, 0, 1];
     const THEIRS: Mac = [2, 0, 0, 0, 0, 2];

@@ -23,7 +23,8 @@ pub struct Apply {
     /// Also remove the applied services that the file lacks. If the file has no services, this needs --force.
     #[arg(long)]
     prune: bool,
-    /// Refuse to add, change or remove any service whose `sites` is not just this one. --prune then leaves the others alone.
+    /// Refuse to add, change or remove any service whose `sites` is not just this one. --prune then leaves the others alone, and
+    /// `site_addresses` stands only for this site's service.
     #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     site: Option<String>,
     /// Refuse if the catalog has changed since `phalanx export --etag-file` wrote this entity tag.

@@ -55,7 +55,7 @@ pub struct RemoveBackend {
 
 #[derive(Clone, Debug, clap::Args)]
 struct Backend {
-    /// The service's name.
+    /// The service's name. With several sites, NAME stands for each NAME-SITE.
     #[arg(value_name = "SERVICE", value_parser = NonEmptyStringValueParser::new())]
     service: String,
     /// The backend's address, or ADDRESS:PORT for a NAT backend. `add` also accepts a host name, which it resolves once, and `remove` the backend's name.
@@ -107,7 +107,7 @@ async fn add(AddBackend { backend, settings, options }: &AddBackend) -> anyhow::
     let mut resolved = ResolvedDocument::default();
     if let Some(named) = NamedBackend::parse(&backend.address) {
         let Services { services, .. } = client.call(Request::get("/v1/services")).await?;
-        let service = services.iter().find(|service| service.name == backend.service);
+        let service = services.iter().find(|service| service.is_called(&backend.service));
         backend.address = named.resolve(service.map(|service| service.address), &mut resolved)?;
         settings.name = settings.name.or_else(|| named.host.backend_name().map(str::to_owned));
     }

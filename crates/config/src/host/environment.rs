@@ -84,6 +84,14 @@ pub trait Network {
     fn master_of(&self, _interface: &str) -> Option<String> {
         None
     }
+    /// Returns true if `interface` has no Ethernet headers, as WireGuard, TUN and IP-in-IP devices.
+    fn is_tunnel(&self, _interface: &str) -> bool {
+        false
+    }
+    /// Returns the name of the VRF that `interface` belongs to, or that it is.
+    fn vrf_of(&self, _interface: &str) -> Option<String> {
+        None
+    }
 }
 
 /// The result of a route lookup.
@@ -261,6 +269,19 @@ impl Network for Kernel {
         let index = netlink.link(interface).ok()?.master?;
         let master = netlink.link_by_index(index).ok()?;
         matches!(master.kind.as_deref(), Some("bridge" | "bond")).then_some(master.name)
+    }
+
+    fn is_tunnel(&self, interface: &str) -> bool {
+        self.netlink.borrow_mut().link(interface).is_ok_and(|link| !link.ethernet && !link.loopback)
+    }
+
+    fn vrf_of(&self, interface: &str) -> Option<String> {
+        let mut netlink = self.netlink.borrow_mut();
+        let mut link = netlink.link(interface).ok()?;
+        while link.kind.as_deref() != Some("vrf") {
+            link = netlink.link_by_index(link.master?).ok()?;
+        }
+        Some(link.name)
     }
 
     fn uplinks(&self) -> Vec<String> {

@@ -25,11 +25,18 @@ settings! {
         ///
         /// Value: a name.
         pub name: Option<String>,
-        /// The VIP. Except with `nat` and `snat`, backends must have it on a loopback or tunnel device.
+        /// The VIP, unless the service has `site_addresses`. Except with `nat` and `snat`, backends must have it on a loopback or
+        /// tunnel device.
         ///
         /// Value: an IPv4 or IPv6 address.
         #[schema(value_type = String, example = "192.0.2.1", required = true)]
         pub address: IpAddr,
+        /// With `owner_site = "local"`, in place of `address` and `sites`: the VIP of each site. It stands for
+        /// [one service at each site](local-sites.md#one-service-for-all-sites), named `NAME-SITE`. JSON responses list those.
+        ///
+        /// Value: a table such as `{ berlin = "10.1.0.100", paris = "10.2.0.100" }`, with up to 32 sites. Default: none.
+        #[serde(default)]
+        pub site_addresses: BTreeMap<String, String>,
         /// The ports that clients connect to.
         ///
         /// Value: 1 to 65535, a range such as `"20000-20100"`, or `"all"`.

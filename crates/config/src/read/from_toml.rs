@@ -420,7 +420,12 @@ fn bypass_firewall(value: &DeValue<'_>) -> Read<BypassFirewall> {
 /// Returns the interface that has the member's address.
 fn default_interfaces(section: &Section<'_, '_>, host: &HostChecks<'_>, purpose: Purpose<'_>) -> Vec<String> {
     let problem = match (host.member_interface(), purpose) {
-        (Some(name), _) if name != "lo" => return vec![name],
+        (Some(name), _) if name != "lo" => {
+            if let Some(message) = host.interface_obstacle(&name) {
+                host.no_interface(section, section.line(), format!("the default does not work: {message}"));
+            }
+            return vec![name];
+        }
         (_, Purpose::Reload(running)) => return running.forwarder.interfaces.clone(),
         // The member's address already has an error.
         _ if host.lacks_member() => return Vec::new(),

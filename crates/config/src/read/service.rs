@@ -1,6 +1,6 @@
 //! Reads the services and their backends.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
@@ -16,39 +16,73 @@ use crate::error::ConfigErrorKind as Kind;
 use crate::host::checks::HostChecks;
 use crate::model::one_writer::Origin;
 use crate::read::service_fields::{DSR_METHODS, INVALID_PORTS, Parent};
+use crate::read::site_addresses::{self, Site, SiteAddresses};
 use crate::syntax::toml_reader::{At, Section};
 use crate::syntax::values::{self, INVALID_ADDRESS};
-use crate::{AllDown, BackendSpec, MAX_SERVICES, Protocol, ServiceOrigins, ServiceSpec, method_name};
+use crate::{
+    AllDown, BackendSpec, MAX_SERVICES, Protocol, ServiceOrigins, ServiceSpec, method_name, name_at_site,
+};
 
 /// Reads the `[[service]]` sections of a document, and checks them against each other.
 pub(crate) fn services(root: &mut Section<'_, '_>, host: &HostChecks<'_>) -> Vec<ServiceSpec> {
+    services_of_site(root, host, None)
+}
+
+/// Like [`services`]. With a `site`, the result lacks the other sites' services that `site_addresses` stands for.
+pub(crate) fn services_of_site(
+    root: &mut Section<'_, '_>,
+    host: &HostChecks<'_>,
+    site: Option<&str>,
+) -> Vec<ServiceSpec> {
+    let mut of_other_sites = HashSet::new();
     let (mut identities, mut lines, mut out) = (Identities::default(), Lines::default(), Vec::new());
     for mut section in root.sections("service") {
-        if out.len() == MAX_SERVICES {
+        if out.len() >= MAX_SERVICES {
             let message =
                 format!("there are more than {MAX_SERVICES} services, which no member can hold: remove some");
             root.fail(section.line(), "service", Kind::Range, message);
             break;
         }
         let name = section.require("name", "\"web\"", values::name).map(|at| at.value).unwrap_or_default();
-        let service = service(&mut section, name, host, &mut lines);
-        identities.insert(&section, &service, section.line());
+        let first = out.len();
+        if let Some(addresses) = SiteAddresses::read(&mut section, &name, host) {
+            section.read_repeatedly(|section| {
+                for one in addresses.sites() {
+                    let name = name_at_site(&name, one.name);
+                    if site.is_some_and(|site| site != one.name) {
+                        of_other_sites.insert(name.clone());
+                    }
+                    out.push(service(section, name, Some(one), host, &mut lines));
+                }
+            });
+        } else {
+            out.push(service(&mut section, name, None, host, &mut lines));
+        }
+        for service in &out[first..] {
+            identities.insert(&section, service, section.line());
+        }
         section.finish();
-        out.push(service);
     }
     service_rules::check_across(root, &out, host, &lines);
+    out.retain(|service| !of_other_sites.contains(&service.name));
     out
 }
 
-/// Reads a service's fields except its name, and adds its line numbers to `lines`.
+/// Reads a service's fields except its name, and adds its line numbers to `lines`. `site` is one of its `site_addresses`.
 pub(crate) fn service(
     section: &mut Section<'_, '_>,
     name: String,
+    site: Option<Site<'_>>,
     host: &HostChecks<'_>,
     lines: &mut Lines,
 ) -> ServiceSpec {
     lines.services.push(section.line());
-    let address = section.require("address", "\"192.0.2.1\"", vip);
+    let address = if section.skip(site_addresses::FIELD).is_some() {
+        section.skip("address");
+        site.map(Site::address)
+    } else {
+        section.require("address", "\"192.0.2.1\"", vip)
+    };
     if let Some(address) = &address {
         host.service(section, address);
     }
@@ -62,7 +96,7 @@ pub(crate) fn service(
     let gateway = gateway::read(section, address, method, host);
     let gateways: Vec<IpAddr> = gateway.values().collect();
     let previous = takeover::read(section, (address, protocol), &gateways, host);
-    let sites = super::service_sites::read(section);
+    let sites = site.map_or_else(|| super::service_sites::read(section), |site| vec![site.name.to_owned()]);
     let parent = Parent {
         sites: &sites,
         name: &name,
@@ -87,7 +121,7 @@ pub(crate) fn service(
         is_stateless: section.boolean("stateless", false),
         logs_connections: section.boolean("log_connections", false),
         health: health_check::read(section, &parent, host),
-        backends: backends(section, &parent, host, lines),
+        backends: backends(section, &parent, site, host, lines),
         direct_clients: client_settings::direct_clients(section, address, method),
         affinity: client_settings::affinity(section, address),
         allowed_sources: client_settings::allowed_sources(section, address),
@@ -118,7 +152,10 @@ pub(crate) fn service(
     let source = super::source_prefix::read(section, &service, host);
     service.source = source.one;
     service.site_sources = source.sites;
-    super::service_sites::follow_addresses(section, &mut service);
+    match site {
+        Some(site) => site.finish(section, &mut service),
+        None => super::service_sites::follow_addresses(section, &mut service),
+    }
     service.retries = super::source_prefix::retries(section, &service);
     if method.is_some_and(|method| method != Method::Snat) {
         let message =
@@ -179,6 +216,9 @@ fn check_conflicts(section: &mut Section<'_, '_>, service: &ServiceSpec, method:
 /// Reads a service's VIP, and explains what to do with several.
 fn vip(value: &DeValue<'_>) -> values::Read<IpAddr> {
     values::unicast(value).map_err(|(kind, message)| {
+        if value.is_table() {
+            return (kind, "expected one value: for a VIP at each site, write site_addresses".to_owned());
+        }
         if values::is_several(value) {
             let advice = "a service has one VIP, so write a [[service]] for each";
             return (kind, format!("expected one value, not {}: {advice}", values::show(value)));
@@ -243,6 +283,7 @@ pub(crate) fn backend_address(value: &DeValue<'_>, method: Option<Method>) -> va
 fn backends(
     section: &mut Section<'_, '_>,
     service: &Parent<'_>,
+    site: Option<Site<'_>>,
     host: &HostChecks<'_>,
     lines: &mut Lines,
 ) -> Vec<BackendSpec> {
@@ -255,6 +296,9 @@ fn backends(
     let mut seen: HashMap<BackendKey, usize> = HashMap::new();
     let (mut out, mut names) = (Vec::new(), HashMap::new());
     for mut section in sections {
+        if site.is_some_and(|site| site.excludes_backend(&mut section, service.method)) {
+            continue;
+        }
         let address =
             section.require("address", "\"10.0.2.21\"", |value| backend_address(value, service.method));
         let port = section.take("port", values::port);

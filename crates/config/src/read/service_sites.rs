@@ -47,7 +47,7 @@ impl<T: Copy> BySite<T> {
         Some((table, sites))
     }
 
-    fn read_table(value: &DeValue<'_>, read: impl Fn(&DeValue<'_>) -> Read<T>) -> Read<Self> {
+    pub(crate) fn read_table(value: &DeValue<'_>, read: impl Fn(&DeValue<'_>) -> Read<T>) -> Read<Self> {
         let Some(table) = value.as_table().filter(|table| !table.is_empty()) else {
             return Err(values::wrong("a table with a value for each site".to_owned(), value));
         };

@@ -50,10 +50,20 @@ impl Validator<'_> {
         text: &str,
         format: DocumentFormat,
     ) -> Result<Validated<Vec<ServiceSpec>>, Vec<ConfigError>> {
+        self.services_of_site(text, format, None)
+    }
+
+    /// Like [`Self::services`]. With a `site`, `site_addresses` stands only for that site's service.
+    pub fn services_of_site(
+        &self,
+        text: &str,
+        format: DocumentFormat,
+        site: Option<&str>,
+    ) -> Result<Validated<Vec<ServiceSpec>>, Vec<ConfigError>> {
         validate(text, (format, TopLevel::ArrayOf("service")), |source, table| {
             let mut root = Section::root(source, "", table);
             ignore_other_sections(&mut root);
-            let services = service::services(&mut root, &self.host());
+            let services = service::services_of_site(&mut root, &self.host(), site);
             root.finish();
             services
         })
@@ -71,7 +81,8 @@ impl Validator<'_> {
             let name = identifier(&mut section, "name", &DeValue::String(name.into()), values::name)
                 .map(|at| at.value);
             let (host, mut lines) = (self.host(), Lines::default());
-            let service = service::service(&mut section, name.unwrap_or_default(), &host, &mut lines);
+            section.conflict("site_addresses", "stands for several services: use `phalanx apply`");
+            let service = service::service(&mut section, name.unwrap_or_default(), None, &host, &mut lines);
             section.finish();
             service
         })

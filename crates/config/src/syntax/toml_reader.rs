@@ -209,6 +209,23 @@ impl<'a, 'i> Section<'a, 'i> {
         }
     }
 
+    /// Calls `read`, which reads this section several times, and keeps each of its errors and warnings once.
+    pub(crate) fn read_repeatedly<T>(&mut self, read: impl FnOnce(&mut Self) -> T) -> T {
+        fn drop_repetitions<T: PartialEq>(findings: &mut Vec<T>, from: usize) {
+            for finding in findings.split_off(from) {
+                if !findings[from..].contains(&finding) {
+                    findings.push(finding);
+                }
+            }
+        }
+        let errors = self.source.errors.borrow().len();
+        let warnings = self.source.warnings.borrow().len();
+        let result = read(self);
+        drop_repetitions(&mut self.source.errors.borrow_mut(), errors);
+        drop_repetitions(&mut self.source.warnings.borrow_mut(), warnings);
+        result
+    }
+
     /// Returns true if the field `key` has been read, and its value was rejected.
     pub(crate) fn is_invalid(&self, key: &'static str) -> bool {
         self.invalid.contains(&key)

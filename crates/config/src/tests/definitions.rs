@@ -181,10 +181,10 @@ fn definition_has_exactly_the_fields_that_differ_from_their_defaults() {
         let pointer = format!("/{}", field.replace("backend.", "backend/0/").replace('.', "/"));
         let backends = unusual.iter().filter_map(|service| service["backend"].as_array()).flatten();
         let value = unusual.iter().chain(backends).find_map(|one| one.pointer(&pointer));
-        // Only the configuration file may have a script or a request file.
+        // Only the configuration file may have a script or a request file, and the reader expands `site_addresses`.
         assert_eq!(
             value.is_some(),
-            !["health.command", "health.group", "health.send_file"].contains(&field),
+            !["health.command", "health.group", "health.send_file", "site_addresses"].contains(&field),
             "{field}"
         );
     }

@@ -97,7 +97,8 @@ fn every_field_has_a_case_and_is_held_back_from_the_previous_release() {
         let Some(case) = cases().find(|case| case.split([' ', '.']).any(|word| word == name)) else {
             panic!("add a case with {field} to pinned/services.txt");
         };
-        if WITHOUT_RELEASE.split(' ').all(|known| known != name) {
+        // The reader expands `site_addresses` into fields that version 0.9 has, so no member receives it.
+        if name != "site_addresses" && WITHOUT_RELEASE.split(' ').all(|known| known != name) {
             let service = read(case).expect(case).value;
             assert!(service.new_features().next().is_some(), "{field} needs the release that introduces it");
         }

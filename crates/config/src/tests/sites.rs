@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use crate::fixtures::{SMALL, parse};
-use crate::{DocumentFormat, OwnerSite, ServiceDefinitions, Validator};
+use crate::{
+    BackendSites, DocumentFormat, OwnerSite, ServiceDefinitions, ServiceSpec, Validator, services_named,
+};
 
 const LOCAL: &str = "owner_site = 'local'";
 const ENTRY: &str = "owner_site = 'entry'\nsites = ['a', 'b']";
@@ -121,4 +123,109 @@ fn reload_changes_owner_site_only_from_any_to_local() {
         assert_eq!(old.settings_that_need_restart(&new).contains(&"cluster.owner_site".to_owned()), restarts);
         assert_eq!(old.reloaded(new).cluster.owner_site, expected);
     }
+}
+
+const ADDRESSES: &str = "site_addresses = { a = '10.1.0.100', b = '10.2.0.100' }";
+
+/// Like [`file`], with a VIP for each site.
+fn shorthand(cluster: &str, method: &str, lines: &str) -> String {
+    file(cluster, method, lines).replace("address = '192.0.2.1'", ADDRESSES)
+}
+
+fn expanded(method: &str, lines: &str) -> Vec<ServiceSpec> {
+    parse(&shorthand(LOCAL, method, lines)).unwrap().services
+}
+
+#[test]
+fn site_addresses_stands_for_the_services_that_one_would_write() {
+    let services = expanded("snat", SOURCES);
+    for (service, (site, number)) in services.iter().zip([("a", 1), ("b", 2)]) {
+        let lines = format!("sites = ['{site}']\nsource = '10.{number}.0.224/29'");
+        let written = file(LOCAL, "snat", &lines)
+            .replace("'web'", &format!("'web-{site}'"))
+            .replace("192.0.2.1", &format!("10.{number}.0.100"));
+        assert_eq!(*service, parse(&written).unwrap().services[0]);
+    }
+    let names =
+        |name| services_named(&services, name).iter().map(|one| &*one.name).collect::<Vec<_>>().join(" ");
+    assert_eq!(["web", "web-b", "we"].map(names), ["web-a web-b", "web-b", ""]);
+
+    for (method, lines) in [("l2", ""), ("nat", GATEWAYS)] {
+        let services = expanded(method, lines);
+        let sites: Vec<&str> = services.iter().flat_map(|one| &one.backends).map(|one| &*one.site).collect();
+        assert_eq!(sites, ["a", "b"], "{method}");
+    }
+    let text = shorthand(LOCAL, "gue", "");
+    let of_site =
+        Validator::default().services_of_site(&text, DocumentFormat::Toml, Some("b")).unwrap().value;
+    assert_eq!(of_site, expanded("gue", "")[1..]);
+}
+
+#[test]
+fn site_addresses_reports_each_mistake_once() {
+    let spare = format!("health = {{ kind = 'tcp' }}\n{}", BOTH.replace("'b'", "'b', spare = true"));
+    for (cluster, method, lines, error) in [
+        ("", "gue", "", "needs cluster.owner_site"),
+        (LOCAL, "gue", "address = '192.0.2.7'", "site_addresses is set too"),
+        (LOCAL, "gue", "sites = ['a']", "site_addresses is set too"),
+        (LOCAL, "gue", "linger = 'long'", "service.linger"),
+        (LOCAL, "snat", "source = '10.1.0.224/29'", "write site_sources"),
+        (LOCAL, "snat", "site_sources = { a = '10.1.0.224/29' }", "name the same"),
+        (LOCAL, "l2", "backend = [{ address = '10.1.0.21' }]", "serves only its own site"),
+        (LOCAL, "gue", &spare, "each site would choose its own"),
+        (LOCAL, "l2", "backends = 'members'\nactive = 'one'", "each site would choose its own"),
+        (LOCAL, "gue", &format!("primary_only = true\n{spare}"), ""),
+    ] {
+        let errors = parse(&shorthand(cluster, method, lines)).err().unwrap_or_default();
+        assert_eq!(errors.len(), usize::from(!error.is_empty()), "{lines}: {errors:?}");
+        assert!(errors.iter().all(|one| one.to_string().contains(error)), "{lines}: {errors:?}");
+    }
+}
+
+#[test]
+fn export_folds_only_what_the_reader_would_restore() {
+    type Change = fn(&mut [ServiceSpec]);
+    let cases: [(Change, bool); 4] = [
+        (|_| {}, true),
+        (|services| services[1].backends[0].weight = 5, false),
+        (|services| services[1].name = "shop-b".to_owned(), false),
+        (
+            |services| {
+                for service in services {
+                    service.backends[1].spare = true;
+                    service.apply_writer_defaults();
+                }
+            },
+            false,
+        ),
+    ];
+    for (change, is_folded) in cases {
+        let mut services = expanded("snat", SOURCES);
+        change(&mut services);
+        services.extend(
+            parse(&file(LOCAL, "gue", ""))
+                .unwrap()
+                .services
+                .into_iter()
+                .map(|other| ServiceSpec { name: "zone".to_owned(), ..other }),
+        );
+        let text = ServiceDefinitions { service: services.iter().map(ServiceSpec::definition).collect() };
+        let text = text.to_folded_toml();
+        assert_eq!(text.contains("site_addresses"), is_folded, "{text}");
+        assert_eq!(Validator::default().services(&text, DocumentFormat::Toml).unwrap().value, services);
+    }
+}
+
+#[test]
+fn backend_without_a_site_is_at_the_one_whose_lan_it_is_in() {
+    let backends = "backend = [{ address = '10.1.0.21' }, { address = '10.2.0.21' }, { address = '10.2.1.21' }, \
+                    { address = '10.1.0.22', site = 'c' }]";
+    let mut services = expanded("gue", backends);
+    let sites_in = |services: &[ServiceSpec]| -> String {
+        let sites = BackendSites::new(services);
+        services[0].backends.iter().map(|backend| sites.of(backend).unwrap_or("?")).collect()
+    };
+    assert_eq!(sites_in(&services), "ab?c");
+    services[1].address = [10, 1, 0, 101].into();
+    assert_eq!(sites_in(&services), "???c");
 }

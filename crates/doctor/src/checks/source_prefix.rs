@@ -42,6 +42,20 @@ struct Target<'a> {
     /// The records of the probes, each with the tuple that the backend sees.
     sent: Vec<(Record, FlowKey)>,
     is_answered: bool,
+    /// A RST has ended one of the probes.
+    is_refused: bool,
+}
+
+/// An address of a source prefix from which a backend has accepted no SYN.
+pub struct UnansweredSource<'a> {
+    /// The service whose prefix has the address.
+    pub service: &'a ServiceSpec,
+    /// The backend.
+    pub backend: &'a BackendSpec,
+    /// The address.
+    pub source: IpAddr,
+    /// The backend or a firewall has answered with a RST.
+    pub is_refused: bool,
 }
 
 struct Syns<'a> {
@@ -79,6 +93,23 @@ pub fn silent_prefixes<'a>(
     Ok(silent)
 }
 
+/// Probes these backends with source NAT, and returns the failures. The member must own flows. Blocks for up to 5 s.
+pub fn unanswered_sources<'a>(
+    backends: impl Iterator<Item = (&'a ServiceSpec, &'a BackendSpec)>,
+    forwarder: &'a dyn Forwarder,
+) -> anyhow::Result<Vec<UnansweredSource<'a>>> {
+    let results = probe_all(backends, forwarder)?.into_iter();
+    let failed =
+        results.filter(|(target, is_done)| *is_done && !target.sent.is_empty() && !target.is_answered);
+    let describe = |(Target { service, backend, source, is_refused, .. }, _)| UnansweredSource {
+        service,
+        backend,
+        source,
+        is_refused,
+    };
+    Ok(failed.map(describe).collect())
+}
+
 /// Probes each source address on each backend. Each target is returned with whether it was probed to the end.
 fn probe_all<'a>(
     backends: impl Iterator<Item = (&'a ServiceSpec, &'a BackendSpec)>,
@@ -88,8 +119,15 @@ fn probe_all<'a>(
     let mut targets = Vec::new();
     for (service, backend) in backends {
         let client = routes.netlink.lookup(&Lookup::to(backend.address)).ok().and_then(|hop| hop.source);
-        let target =
-            |source| Target { service, backend, source, client, sent: Vec::new(), is_answered: false };
+        let target = |source| Target {
+            service,
+            backend,
+            source,
+            client,
+            sent: Vec::new(),
+            is_answered: false,
+            is_refused: false,
+        };
         targets.extend(service.source_addresses().map(target));
     }
     let count = targets.len();
@@ -185,7 +223,11 @@ impl Probes for Syns<'_> {
         let is_answered = |(sent, _): &(Record, FlowKey)| {
             self.forwarder.get(&sent.key).is_some_and(|record| record.handshake().is_answered())
         };
+        let has_ended = |(sent, _): &(Record, FlowKey)| {
+            self.forwarder.get(&sent.key).is_none_or(|record| record.state != FlowState::HalfOpen)
+        };
         for target in self.targets.iter_mut().filter(|target| !target.is_answered) {
+            target.is_refused |= target.sent.iter().any(has_ended);
             target.is_answered = target.sent.iter().any(is_answered);
         }
     }

@@ -3,7 +3,7 @@
 //! Handshakes and health checks pass on such a path, and only uploads hang.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -13,8 +13,10 @@ use phalanx_status::{Code, Condition, Problems, Reporter, Severity, Subject, con
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 
+use super::clamp;
 use super::ping::{self, Outcome};
 use crate::NextHopDriver;
+use crate::ip_packet::header_bytes;
 
 /// The largest packet expected from a client: the Ethernet MTU.
 pub const CLIENT_MTU: u16 = 1500;
@@ -29,20 +31,35 @@ const MAX_PER_ROUND: usize = 32;
 const MAX_SUSPECTS: usize = 16;
 /// The number of drops in a row that make a black hole. Random loss of 10 % causes that about once in a million tests.
 const DROPS: u8 = 8;
+/// The number of drops in a row after which the path's MSS is measured. That takes a connection, which a server may log.
+const DROPS_BEFORE_MSS: u8 = 3;
+/// How long a measured MSS is used: if the path carries such segments, and otherwise.
+const MSS_KEPT: Duration = Duration::from_secs(600);
+const USELESS_MSS_KEPT: Duration = Duration::from_secs(30);
+/// The size of a TCP header without options, which the MSS excludes (RFC 6691 §2).
+const TCP_HEADER: u32 = 20;
 
 /// Owns the task that tests the paths.
 pub struct BlackHoleDriver(JoinHandle<()>);
 
 impl BlackHoleDriver {
     /// Starts testing the paths to the destinations of `next_hops`. `member_at` identifies a member by its address, and
-    /// `carries_clients` tells whether clients depend on the path to a host.
+    /// `carries_clients` tells whether clients depend on the path to a host. If a host gets only TCP whose MSS the path can
+    /// clamp, `server_on` returns one of its servers, and the largest MSS that the services allow.
     pub fn start(
         next_hops: &NextHopDriver,
         member_at: impl Fn(IpAddr) -> Option<MemberId> + Send + 'static,
         carries_clients: impl Fn(IpAddr) -> bool + Send + 'static,
+        server_on: impl Fn(IpAddr) -> Option<(SocketAddr, u32)> + Send + 'static,
         problems: &Problems,
     ) -> Self {
-        Self(tokio::spawn(run(next_hops.resolved(), member_at, carries_clients, problems.reporter())))
+        Self(tokio::spawn(run(
+            next_hops.resolved(),
+            member_at,
+            carries_clients,
+            server_on,
+            problems.reporter(),
+        )))
     }
 }
 
@@ -105,24 +122,37 @@ async fn run(
     destinations: Arc<Mutex<Destinations>>,
     member_at: impl Fn(IpAddr) -> Option<MemberId>,
     carries_clients: impl Fn(IpAddr) -> bool,
+    server_on: impl Fn(IpAddr) -> Option<(SocketAddr, u32)>,
     reporter: Reporter,
 ) {
     let (mut detector, mut rounds) = (Detector::default(), tokio::time::interval(ROUND));
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // The size of the packets that each black hole drops.
     let mut holes = BTreeMap::new();
+    // The MSS of the paths that drop full-size packets, and when it expires.
+    let mut clamps: BTreeMap<IpAddr, (u32, Instant)> = BTreeMap::new();
     loop {
         let now = rounds.tick().await.into_std();
         let paths = paths(&lock(&destinations));
+        clamps.retain(|_, (_, expires)| now < *expires);
         let mut tests = JoinSet::new();
         for address in detector.poll_due(now, &paths) {
             let path = paths.get(&address).copied();
+            let known = clamps.get(&address).map(|(mss, _)| *mss);
+            let is_suspected = detector.drops.get(&address).is_some_and(|drops| *drops >= DROPS_BEFORE_MSS);
+            // A member also gets hand-offs, which no router clamps.
+            let may_be_clamped = (is_suspected || known.is_some()) && member_at(address).is_none();
+            let server = if may_be_clamped { server_on(address) } else { None };
             tests.spawn(async move {
-                let Some((source, size)) = path else { return (address, Outcome::Passed) };
-                (address, ping::test(source, address, size).await)
+                let Some(path) = path else { return (address, (Outcome::Passed, None)) };
+                (address, test(address, path, server, known).await)
             });
         }
-        while let Some(Ok((address, outcome))) = tests.join_next().await {
+        while let Some(Ok((address, (outcome, measured)))) = tests.join_next().await {
+            if let Some(mss) = measured {
+                let kept = if outcome == Outcome::Passed { MSS_KEPT } else { USELESS_MSS_KEPT };
+                clamps.insert(address, (mss, now + kept));
+            }
             match (detector.handle_outcome(address, outcome), outcome) {
                 (true, Outcome::Dropped(size)) => _ = holes.insert(address, size),
                 (true, _) => {}
@@ -135,6 +165,25 @@ async fn run(
         };
         reporter.report(now, holes.iter().map(describe));
     }
+}
+
+/// Tests a path with the largest packet that clients send on it. Also returns the MSS of `server`, if it had to be measured.
+async fn test(
+    address: IpAddr,
+    (source, mut size): Path,
+    server: Option<(SocketAddr, u32)>,
+    known_mss: Option<u32>,
+) -> (Outcome, Option<u32>) {
+    let mut measured = None;
+    if let Some((server, allowed)) = server {
+        if known_mss.is_none() {
+            measured = clamp::negotiated_mss(source, server).await.ok();
+        }
+        let mss = known_mss.or(measured).map_or(allowed, |mss| mss.min(allowed));
+        let packet = mss.saturating_add(header_bytes(address.is_ipv6()) as u32 + TCP_HEADER);
+        size = packet.min(size.into()) as u16;
+    }
+    (ping::test(source, address, size).await, measured)
 }
 
 fn paths(destinations: &Destinations) -> BTreeMap<IpAddr, Path> {

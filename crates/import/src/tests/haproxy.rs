@@ -954,3 +954,17 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn site_names_its_services_and_keeps_its_backups_as_spares() {
+    let options = |site: &str| Options { site: Some(site.to_owned()), services_only: true, ..usual() };
+    let text = listen("server remote 10.2.0.21:81 check backup");
+    let outcome = run(&text, &options("berlin"));
+    assert!(outcome.notes.iter().any(|note| note.to_string().contains("each site chooses by itself")));
+    let toml = outcome.result.unwrap().toml;
+    let services = phalanx_config::Validator::default().services(&toml, phalanx_config::DocumentFormat::Toml);
+    let service = services.unwrap().value.remove(0);
+    assert_eq!((service.common_name(), service.only_site()), (Some("a"), Some("berlin")));
+    assert_eq!(service.backends.iter().map(|backend| backend.spare).collect::<Vec<_>>(), [true, false]);
+    assert!(run(&text, &options("new york")).result.is_err());
+}

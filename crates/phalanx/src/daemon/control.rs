@@ -241,6 +241,8 @@ impl ControlDriver {
             // The answers to the probes must arrive, so the member withdraws its addresses only after the reset.
             if self.core.has_finished_final_reset() {
                 self.request_leave();
+                // Other sites would count this member as lost. The exit does not wait for them, because clients do.
+                self.membership.command(Command::Leave);
                 return self.shut_down(Ended::LEFT).await;
             }
         }

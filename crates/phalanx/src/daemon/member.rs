@@ -174,7 +174,10 @@ impl Member {
                 &status.health,
             )
         };
-        let _black_holes = BlackHoleDriver::start(&next_hops, member_at, carries_clients, &problems);
+        let published = Arc::clone(&shared);
+        let server_on = move |host| used_paths::translated_server(host, &published.status.load().services);
+        let _black_holes =
+            BlackHoleDriver::start(&next_hops, member_at, carries_clients, server_on, &problems);
         let watcher = Watcher {
             shared: Arc::clone(&shared),
             catalog: catalog.clone(),

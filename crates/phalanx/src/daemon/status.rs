@@ -12,7 +12,7 @@ use phalanx_admin::{
     EventQuery, Events, Explain, FlowQuery, Freshness, Health, Members, Overview, Refusal, Reload,
     ReloadTrigger, ServiceHealth, Services, TopClients, TopQuery,
 };
-use phalanx_config::{Config, ServiceSpec};
+use phalanx_config::{Config, services_named};
 use phalanx_services::CatalogHandle;
 use phalanx_status::lock;
 use tokio::sync::oneshot;
@@ -51,6 +51,7 @@ mod services;
 mod shared_query;
 mod site_clients;
 mod sites;
+mod standby_paths;
 mod takeover;
 mod traffic;
 
@@ -93,6 +94,7 @@ impl Queries {
             Arc::clone(&handshakes),
         ));
         let sites = sites::SiteList::spawn(Arc::clone(&member), file.cluster.sites.clone());
+        tokio::spawn(standby_paths::run(Arc::clone(&member), file.member.site.clone()));
         Self {
             member: Arc::clone(&member),
             connections: Arc::new(connections::ConnectionList::start(Arc::clone(&member))),
@@ -266,7 +268,7 @@ impl AdminSource for Source {
 
     fn service_health(&self, name: &str, backends: BackendCondition) -> Option<ServiceHealth> {
         let status = self.member.shared.status.load();
-        let service = status.services.iter().find(|service| service.name == name).map(ServiceSpec::key);
+        let service = services_named(&status.services, name).first().map(|service| service.key());
         if let Some(service) = service {
             self.queries.site_clients.handle_poll(service);
         }

@@ -2,7 +2,7 @@
 
 use ipnet::IpNet;
 use phalanx_admin::{BlockOrder, Done, Refusal};
-use phalanx_config::{ServiceSpec, first, parse_source};
+use phalanx_config::{ServiceSpec, first, parse_source, services_named};
 use phalanx_control::overrides::{MAX_BLOCKS, OverrideRequest, OverrideValue, Subject, operator};
 use phalanx_forwarder::Block;
 
@@ -17,10 +17,41 @@ impl Actions<'_> {
     /// Validates `phalanx block`, and returns the override to set and the reply for the operator. Refuses a block that
     /// exceeds the limit, or that looks like a mistake and is not forced.
     pub fn prepare_block(&self, order: &BlockOrder) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+        self.for_each_site(order, Self::block_in_service)
+    }
+
+    /// Validates `phalanx unblock`, and returns the overrides that clear the block and the reply for the operator. The
+    /// reply warns of other blocks and `denied_sources` that still cover the clients.
+    pub fn prepare_unblock(&self, order: &BlockOrder) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+        self.for_each_site(order, Self::unblock_in_service)
+    }
+
+    /// Prepares an order for each service that its name stands for.
+    fn for_each_site(
+        &self,
+        order: &BlockOrder,
+        prepare: impl Fn(&Self, &BlockOrder) -> Result<(Vec<OverrideRequest>, Done), Refusal>,
+    ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+        let services =
+            order.service.as_ref().map(|name| services_named(self.services, name)).unwrap_or_default();
+        let prepare_in = |service: &ServiceSpec| {
+            prepare(self, &BlockOrder { service: Some(service.name.clone()), ..order.clone() })
+        };
+        let [first, others @ ..] = &services[..] else { return prepare(self, order) };
+        let (mut requests, mut done) = prepare_in(first)?;
+        for service in others {
+            let (more, result) = prepare_in(service)?;
+            requests.extend(more);
+            done.done = format!("{}; {}", done.done, result.done);
+            done.warnings.extend(result.warnings);
+        }
+        Ok((requests, done))
+    }
+
+    fn block_in_service(&self, order: &BlockOrder) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         let prefix = prefix(order)?;
         let lasts = validated_duration(order.for_ms, "for_ms")?;
-        let service =
-            order.service.as_ref().map(|name| name_lookup::service(self.services, name)).transpose()?;
+        let service = self.service_of(order)?;
         if let Some(service) = service.filter(|service| service.address.is_ipv4() != prefix.addr().is_ipv4())
         {
             let message = format!(
@@ -57,9 +88,12 @@ impl Actions<'_> {
         Ok((vec![request], Done { done, ..Done::default() }))
     }
 
-    /// Validates `phalanx unblock`, and returns the overrides that clear the block and the reply for the operator. The
-    /// reply warns of other blocks and `denied_sources` that still cover the clients.
-    pub fn prepare_unblock(&self, order: &BlockOrder) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+    fn service_of(&self, order: &BlockOrder) -> Result<Option<&ServiceSpec>, Refusal> {
+        let Some(name) = &order.service else { return Ok(None) };
+        Ok(name_lookup::service(self.services, name)?.first().copied())
+    }
+
+    fn unblock_in_service(&self, order: &BlockOrder) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         refuse_if(
             order.for_ms.is_some(),
             "for_ms",
@@ -77,8 +111,7 @@ impl Actions<'_> {
         let was_blocked = !named.is_empty();
         if !was_blocked {
             // A member that is cut off may have the block.
-            let service = order.service.as_ref().map(|name| name_lookup::service(self.services, name));
-            named.push(Block { service: service.transpose()?.map(ServiceSpec::key), prefix });
+            named.push(Block { service: self.service_of(order)?.map(ServiceSpec::key), prefix });
         }
         let (scope, name) = (named[0].service, overrides.describe(&Subject::Block(named[0])));
         // Other blocks and `denied_sources` may still cover these clients, which the operator must learn.

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Instant;
 
 use phalanx_admin::{Order, Refusal};
-use phalanx_config::{BackendSpec, ServiceSpec, shown};
+use phalanx_config::{BackendSpec, ServiceSpec, services_named, shown};
 use phalanx_control::overrides::{Overrides, Subject};
 use phalanx_findings::named;
 use phalanx_flow::MemberId;
@@ -27,31 +27,43 @@ pub fn list(names: &[String]) -> String {
     }
 }
 
-/// Finds a service by its name.
-pub fn service<'a>(services: &'a [ServiceSpec], name: &str) -> Result<&'a ServiceSpec, Refusal> {
-    services.iter().find(|one| one.name == name).ok_or_else(|| {
+/// Finds a service by its name, or each site's by their common name.
+pub fn service<'a>(services: &'a [ServiceSpec], name: &str) -> Result<Vec<&'a ServiceSpec>, Refusal> {
+    let found = services_named(services, name);
+    if found.is_empty() {
         let all: Vec<String> = services.iter().map(|service| service.name.clone()).collect();
-        Refusal::Unknown(
-            "service",
-            format!("unknown service {}; configured services: {}", shown(name), list(&all)),
-        )
-    })
+        let message = format!("unknown service {}; configured services: {}", shown(name), list(&all));
+        return Err(Refusal::Unknown("service", message));
+    }
+    Ok(found)
 }
 
-/// Finds the backends of one service that a name selects: by their name, a NAT backend by its address and port, or all
-/// backends on an address. `service` is required only if several services have such a backend.
+/// Finds the backends that a name selects in one service, or in each site's: by their name, a NAT backend by its address and
+/// port, or all backends on an address. `service` is required only if services without a common name have such a backend.
 pub fn backends<'a>(
     services: &'a [ServiceSpec],
     service: Option<&str>,
     backend: &str,
-) -> Result<(&'a ServiceSpec, Vec<BackendKey>), Refusal> {
+) -> Result<Vec<(&'a ServiceSpec, Vec<BackendKey>)>, Refusal> {
     let of: Vec<&ServiceSpec> = match service {
-        Some(name) => vec![self::service(services, name)?],
+        Some(name) => self::service(services, name)?,
         None => services.iter().collect(),
     };
     let found = matching(of.iter().copied(), |one| one.is_called(backend));
     match &found[..] {
-        [one] => Ok(one.clone()),
+        [_] => Ok(found),
+        [(first, keys), others @ ..]
+            if first.common_name().is_some()
+                && others.iter().all(|(one, _)| one.common_name() == first.common_name()) =>
+        {
+            // Sites that were imported separately may use one name for different servers.
+            if others.iter().any(|(_, theirs)| theirs[0].address != keys[0].address) {
+                let message =
+                    format!("backends on several addresses are named {}; give the address", shown(backend));
+                return Err(Refusal::Invalid("backend", message));
+            }
+            Ok(found)
+        }
         [] => {
             // If the operator gave a service's name instead of an address, list only that service's backends.
             let named: Vec<&ServiceSpec> = of.iter().copied().filter(|one| one.name == backend).collect();
@@ -64,7 +76,9 @@ pub fn backends<'a>(
             Err(Refusal::Unknown("backend", message))
         }
         _ => {
-            let all: Vec<String> = found.iter().map(|(service, _)| service.name.clone()).collect();
+            let mut seen = HashSet::new();
+            let names = found.iter().map(|(service, _)| service.common_name().unwrap_or(&service.name));
+            let all: Vec<String> = names.filter(|name| seen.insert(*name)).map(str::to_owned).collect();
             let message = format!(
                 "{backend} is a backend of {}; specify the service too, for example: {} {backend}, or use --host for all of them",
                 list(&all),
@@ -205,7 +219,7 @@ mod tests {
     fn unambiguous_address_needs_no_service() {
         let services = services();
         let found = |service, address: &str| {
-            backends(&services, service, address).map(|(service, keys)| (service.name.clone(), keys))
+            backends(&services, service, address).map(|found| (found[0].0.name.clone(), found[0].1.clone()))
         };
         let web = |last: u8| Ok(("web".to_owned(), vec![IpAddr::from([10, 0, 2, last]).into()]));
         assert_eq!(found(None, "10.0.2.21"), web(21));
@@ -215,6 +229,22 @@ mod tests {
             panic!("the address is ambiguous")
         };
         assert!(error.contains("a backend of web and dns"), "{error}");
+    }
+
+    #[test]
+    fn common_name_selects_the_backend_in_each_sites_service() {
+        let mut services = services();
+        for (service, site) in services.iter_mut().zip(["a", "b"]) {
+            service.name = format!("web-{site}");
+            service.sites = vec![site.to_owned()];
+            service.backends[0].name = "app".to_owned();
+        }
+        let count = |service, backend| backends(&services, service, backend).map(|found| found.len()).ok();
+        assert_eq!(count(Some("web"), "10.0.2.22"), Some(2));
+        assert_eq!(count(None, "10.0.2.22"), Some(2));
+        assert_eq!(count(Some("web-b"), "10.0.2.22"), Some(1));
+        assert_eq!(count(Some("web"), "10.0.2.21"), Some(1));
+        assert_eq!(count(Some("web"), "app"), None, "the name stands for two servers");
     }
 
     #[test]
@@ -228,7 +258,7 @@ mod tests {
         let services = [nat("web", &[8080, 8081]), nat("api", &[9000])];
         let found = |service, name| {
             let found = backends(&services, service, name).map_err(|refusal| format!("{refusal:?}"));
-            found.map(|(_, keys)| keys.iter().filter_map(|key| key.port).collect::<Vec<_>>())
+            found.map(|found| found[0].1.iter().filter_map(|key| key.port).collect::<Vec<_>>())
         };
         assert_eq!(found(Some("web"), "10.0.2.21"), Ok(vec![8080, 8081]));
         assert_eq!(found(None, "10.0.2.21:8081"), Ok(vec![8081]));
@@ -242,7 +272,7 @@ mod tests {
         let mut services = services();
         services[0].backends[1].name = "app2".to_owned();
         let key = BackendKey::from(IpAddr::from([10, 0, 2, 22]));
-        assert_eq!(backends(&services, None, "app2"), Ok((&services[0], vec![key])));
+        assert_eq!(backends(&services, None, "app2"), Ok(vec![(&services[0], vec![key])]));
         for text in ["app2", "10.0.2.22"] {
             assert_eq!(host(&services, text), Ok(vec![(&services[0], vec![key]), (&services[1], vec![key])]));
         }

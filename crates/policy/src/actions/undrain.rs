@@ -1,7 +1,7 @@
 //! Validates an operator's undrain, and turns it into overrides.
 
 use phalanx_admin::{Done, KeptDrain, Order, Refusal};
-use phalanx_config::{OnRecovery, counted};
+use phalanx_config::{OnRecovery, counted, services_named};
 use phalanx_control::overrides::{Cause, OverrideRequest, OverrideValue, ReplacedWeight, Subject, operator};
 use phalanx_findings::named;
 use phalanx_flow::MemberId;
@@ -33,7 +33,13 @@ impl Actions<'_> {
         let overrides = self.exchange.overrides();
         // An override can outlast its backend or member, so subjects are looked up among the overrides as well as in
         // the configuration.
-        let overridden = name_lookup::overridden_subjects(overrides, now, order);
+        let mut overridden = name_lookup::overridden_subjects(overrides, now, order);
+        if let Some(name) = order.service.as_deref().filter(|_| overridden.is_empty()) {
+            for service in services_named(self.services, name) {
+                let order = Order { service: Some(service.name.clone()), ..order.clone() };
+                overridden.extend(name_lookup::overridden_subjects(overrides, now, &order));
+            }
+        }
         let resolved =
             self.targets(order).map(|targets| targets.iter().flat_map(Target::subjects).collect::<Vec<_>>());
         let subjects = match resolved {

@@ -1,7 +1,7 @@
 //! Decides whether pollers such as a DNS server should send a service's clients to this member's site.
 
 use phalanx_admin::{BackendCondition, ServiceHealth};
-use phalanx_config::{BackendSpec, ServiceSpec};
+use phalanx_config::{BackendSpec, ServiceSpec, services_named};
 use phalanx_findings::ServiceBackend;
 use phalanx_findings::handshakes::{Evidence, Verdict, judge};
 use phalanx_flow::Method;
@@ -40,7 +40,9 @@ impl SiteState<'_> {
     /// An unready member reports every name as not serving, because it may lack some services.
     pub fn service_health(&self, name: &str, backends: BackendCondition) -> Option<ServiceHealth> {
         let reason = if self.is_ready {
-            self.obstacle(self.services.iter().find(|service| service.name == name)?, backends)
+            let named = services_named(self.services, name);
+            let own = named.iter().find(|service| service.is_at(self.site));
+            self.obstacle(own.or(named.first())?, backends)
         } else {
             Some("this member is not ready")
         };

@@ -3,7 +3,7 @@
 //! Most of them are recorded before the member knows of the cut, so they are marked when they are listed.
 
 use phalanx_admin::{ChangeLevel, Code, Event, EventKind};
-use phalanx_config::ServiceSpec;
+use phalanx_config::{BackendSites, ServiceSpec};
 use phalanx_flow::MemberId;
 
 use super::site_reach::{site_of_backend, site_that_explains};
@@ -56,6 +56,7 @@ pub fn mark_explained(
     services: &[ServiceSpec],
     site_of: impl Fn(MemberId) -> String,
 ) {
+    let sites = BackendSites::new(services);
     for event in events {
         let mut concurrent = outages.iter().filter(|outage| outage.coincides_with(event)).peekable();
         if concurrent.peek().is_none() {
@@ -63,8 +64,10 @@ pub fn mark_explained(
         }
         let site = match (event.kind, &event.code) {
             (EventKind::Member, _) => event.subject.member.map(|id| site_of(MemberId(id))),
-            (EventKind::Backend, _) => site_of_backend(services, &event.subject),
-            (EventKind::Problem, Some(code)) => site_that_explains(code, &event.subject, services, &site_of),
+            (EventKind::Backend, _) => site_of_backend((services, &sites), &event.subject),
+            (EventKind::Problem, Some(code)) => {
+                site_that_explains(code, &event.subject, (services, &sites), &site_of)
+            }
             _ => None,
         };
         event.unreachable_site = site.filter(|site| concurrent.any(|outage| outage.site == *site));

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use phalanx_admin::{ClusterProblem, SiteLink, SiteStatus};
-use phalanx_config::{OwnerSite, ServiceSpec};
+use phalanx_config::{BackendSites, OwnerSite, ServiceSpec};
 use phalanx_findings::{Code, Condition, Severity, Subject, condition, named};
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
@@ -67,6 +67,10 @@ pub struct SiteReach<'a> {
     pub unmet: BTreeSet<&'a str>,
     /// The sites that an operator has drained.
     pub drained: BTreeSet<&'a str>,
+    /// The sites whose last member has left with `--reset`. Their absence is no problem.
+    pub retired: BTreeSet<&'a str>,
+    /// The sites whose servers answer although their members do not. See [`DeadSites`](super::dead_sites::DeadSites).
+    pub dead: BTreeSet<&'a str>,
 }
 
 impl SiteReach<'_> {
@@ -107,12 +111,23 @@ impl SiteReach<'_> {
         services: &[ServiceSpec],
     ) -> Vec<Condition> {
         let mut found = Vec::new();
-        for unreachable in sites.iter().filter(|site| site.reachable == Some(false)) {
+        let expected = sites.iter().filter(|site| !self.retired.contains(site.name.as_str()));
+        for unreachable in expected.filter(|site| site.reachable == Some(false)) {
             let site = &unreachable.name;
-            let detail = self.describe(unreachable, sites, owner_site, services);
+            let unserved = self.unserved(site, services);
+            let detail = if unserved.is_empty() {
+                self.describe(unreachable, sites, owner_site, services)
+            } else {
+                format!(
+                    "no member of site {site} responds, although its servers do, so its members are down and nobody serves the \
+                     clients of {}; start them, or move the clients and run `phalanx drain --site {site} --force`",
+                    list(&unserved)
+                )
+            };
             let about = (Code::SiteUnreachable, Subject::site(site));
             let condition = condition!(about, Severity::Warning, "site unreachable", detail, %site)
                 .with_changing_figures();
+            let condition = if unserved.is_empty() { condition } else { condition.while_clients_fail() };
             // Only a site whose members are all lost is reported without delay. Otherwise a member may just have joined
             // and have no connection yet, or a third site's report may be outdated.
             let is_lost = unreachable.members == 0 && unreachable.lost > 0;
@@ -123,8 +138,9 @@ impl SiteReach<'_> {
         let orphans =
             services.iter().filter(|one| !one.sites.is_empty() && !one.sites.iter().any(has_members));
         // An operator has moved the clients of a drained site away, and may have switched it off.
-        let orphans =
-            orphans.filter(|one| !one.sites.iter().all(|site| self.drained.contains(site.as_str())));
+        let is_unused =
+            |site: &String| self.drained.contains(site.as_str()) || self.retired.contains(site.as_str());
+        let orphans = orphans.filter(|one| !one.sites.iter().all(is_unused));
         for (vip, service) in orphans.map(|service| (service.address, service)).collect::<BTreeMap<_, _>>() {
             let detail = format!(
                 "no known member advertises VIP {vip}: service {} is only for these sites, of which this member knows no member: {}",
@@ -134,6 +150,14 @@ impl SiteReach<'_> {
             found.push(condition!((Code::VipNotAdvertised, Subject::vip(vip)), Severity::Warning, "no member advertises VIP", detail, %vip));
         }
         found
+    }
+
+    /// Returns the services whose clients fail because the members of `site` are down.
+    fn unserved(&self, site: &str, services: &[ServiceSpec]) -> Vec<String> {
+        if !self.dead.contains(site) || self.drained.contains(site) {
+            return Vec::new();
+        }
+        services.iter().filter(|one| one.has_only_site(site)).map(|service| service.name.clone()).collect()
     }
 
     /// Counts a site's members, and says whether this member reaches the site directly.
@@ -240,23 +264,27 @@ pub fn mark_explained(
     if unreachable.is_empty() {
         return;
     }
+    let sites = BackendSites::new(services);
     for problem in problems {
-        let site = site_that_explains(&problem.code, &problem.subject, services, &site_of);
+        let site = site_that_explains(&problem.code, &problem.subject, (services, &sites), &site_of);
         problem.unreachable_site = site.filter(|site| unreachable.contains(site));
     }
 }
+
+/// The services of all sites, and the sites of their backends.
+pub(super) type Backends<'a> = (&'a [ServiceSpec], &'a BackendSites<'a>);
 
 /// Returns the site that would cause a problem with this code and subject by being unreachable.
 pub(super) fn site_that_explains(
     code: &str,
     subject: &Subject,
-    services: &[ServiceSpec],
+    backends: Backends<'_>,
     site_of: impl Fn(MemberId) -> String,
 ) -> Option<String> {
     if EFFECTS.iter().any(|effect| effect.name() == code) {
         subject.member.map(|id| site_of(MemberId(id)))
     } else if code == Code::BackendUnhealthy.name() {
-        site_of_backend(services, subject)
+        site_of_backend(backends, subject)
     } else {
         None
     }
@@ -275,11 +303,11 @@ pub fn name_reporters(problem: &mut ClusterProblem, is_elsewhere: impl Fn(Member
 }
 
 /// Returns the site of the backend or host that `subject` names.
-pub(super) fn site_of_backend(services: &[ServiceSpec], subject: &Subject) -> Option<String> {
+pub(super) fn site_of_backend((services, sites): Backends<'_>, subject: &Subject) -> Option<String> {
     let BackendKey { address, .. } = subject.backend.as_ref()?.parse().ok()?;
     let services =
         services.iter().filter(|one| subject.service.as_ref().is_none_or(|name| *name == one.name));
     let backend =
         services.flat_map(|service| &service.backends).find(|backend| backend.address == address)?;
-    Some(backend.site.clone())
+    sites.of(backend).map(str::to_owned)
 }

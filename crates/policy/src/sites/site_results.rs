@@ -154,9 +154,8 @@ pub fn hide_unknown_usage(status: &mut ServiceStatus, service: &ServiceSpec, abs
         status.usage = None;
     }
     for backend in &mut status.backends {
-        let site =
-            service.backends.iter().find(|one| one.key() == backend.key()).map(|one| one.site.as_str());
-        if site.is_some_and(|site| site.is_empty() || absent.contains(site)) {
+        let is_listed = service.backends.iter().any(|one| one.key() == backend.key());
+        if is_listed && backend.site.as_deref().is_none_or(|site| absent.contains(site)) {
             backend.usage = None;
         }
     }

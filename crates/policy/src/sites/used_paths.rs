@@ -1,8 +1,8 @@
-//! Tells the paths that carry clients' packets from those to another site that only stand by.
+//! Tells which of the clients' packets a path carries. One to another site may only stand by.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
-use phalanx_config::{OwnerSite, ServiceSpec};
+use phalanx_config::{OwnerSite, Protocol, ServiceSpec};
 use phalanx_flow::MemberId;
 use phalanx_membership::View;
 use phalanx_verdicts::HealthTable;
@@ -30,4 +30,18 @@ pub fn carries_clients(
         backends.any(|backend| backend.site == *site || is_usable())
     };
     gets_hand_offs || services.iter().any(forwards)
+}
+
+/// Returns a server on `host` and the largest `mss` of its services, if all of them are TCP with NAT or source NAT. Only then
+/// do the host's SYN-ACKs return by this path, so that an MSS clamp on it bounds every client's packets.
+pub fn translated_server(host: IpAddr, services: &[ServiceSpec]) -> Option<(SocketAddr, u32)> {
+    let mut found = None;
+    for service in services {
+        let Some(backend) = service.backends.iter().find(|backend| backend.address == host) else { continue };
+        let port =
+            backend.port.filter(|_| service.protocol == Protocol::Tcp && service.method.translates())?;
+        let (_, mss) = found.get_or_insert((SocketAddr::new(host, port), 0));
+        *mss = service.mss.unwrap_or(u32::MAX).max(*mss);
+    }
+    found
 }

@@ -24,6 +24,8 @@ fn reach(members: &str) -> SiteReach<'_> {
         members: (1..).zip(members.split(' ')).map(member).collect(),
         unmet: BTreeSet::new(),
         drained: BTreeSet::new(),
+        retired: BTreeSet::new(),
+        dead: BTreeSet::new(),
     }
 }
 
@@ -182,5 +184,43 @@ fn drain_warns_if_a_site_begins_to_use_remote_backends() {
         let actions = Actions { has_local_sites: true, ..cluster.actions() };
         let (_, done) = actions.prepare_drain(&order, Vec::new).unwrap();
         assert_eq!(done.warnings.concat().contains("cross the WAN"), warns, "{backends} at {sites}");
+    }
+}
+
+#[test]
+fn dead_site_is_critical_if_it_has_clients_that_no_other_site_takes() {
+    for (dead, drained, sites, is_critical) in [
+        (&["b"][..], &[][..], &["b"][..], true),
+        (&[], &[], &["b"], false),
+        (&["b"], &["b"], &["b"], false),
+        (&["b"], &[], &["a", "b"], false),
+    ] {
+        let reach = SiteReach {
+            dead: dead.iter().copied().collect(),
+            drained: drained.iter().copied().collect(),
+            ..reach("a. bx bx")
+        };
+        let cluster = Cluster::with(".", ".", |service| {
+            service.sites = sites.iter().map(|site| (*site).to_owned()).collect()
+        });
+        let found = reach.conditions(
+            &reach.sites([], &Reports::new()),
+            OwnerSite::Local,
+            &cluster.effective.services,
+        );
+        assert_eq!(found[0].detail.contains("nobody serves"), is_critical, "{dead:?} {drained:?} {sites:?}");
+    }
+}
+
+#[test]
+fn absence_of_a_retired_site_is_no_problem() {
+    let cluster = Cluster::with(".", ".", |service| service.sites = vec!["b".to_owned()]);
+    for members in ["a.", "a. b?"] {
+        let problems = |retired: &[&'static str]| {
+            let reach = SiteReach { retired: retired.iter().copied().collect(), ..reach(members) };
+            let sites = reach.sites(["b"], &Reports::new());
+            reach.conditions(&sites, OwnerSite::Local, &cluster.effective.services).len()
+        };
+        assert_eq!([problems(&[]), problems(&["b"])], [1, 0], "{members}");
     }
 }

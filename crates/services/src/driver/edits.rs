@@ -259,10 +259,18 @@ impl<D: Daemon> Replica<D> {
             has_absent_member: false,
             reachable_sites: BTreeSet::new(),
             local_sites: if self.daemon.file().has_local_sites() {
-                state.sites.iter().cloned().collect()
+                state
+                    .sites
+                    .iter()
+                    .chain([&configured.site])
+                    .cloned()
+                    .collect::<BTreeSet<_>>()
+                    .into_iter()
+                    .collect()
             } else {
                 Vec::new()
             },
+            has_remote_seeds: !self.daemon.file().member.remote_seeds.is_empty(),
         }
     }
 

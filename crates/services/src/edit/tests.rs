@@ -32,6 +32,16 @@ impl Member {
 
     /// With `reachable`, a member is absent, and only that site answers.
     fn try_during_cut(&self, request: &EditRequest, reachable: Option<&str>) -> Result<Edited, EditRefusal> {
+        self.try_with_sites(request, reachable, &[])
+    }
+
+    /// `met` has the sites whose members this one has seen, if each forwards on its own.
+    fn try_with_sites(
+        &self,
+        request: &EditRequest,
+        reachable: Option<&str>,
+        met: &[&str],
+    ) -> Result<Edited, EditRefusal> {
         let file = small("").services;
         Editor {
             applied: &self.0,
@@ -47,7 +57,8 @@ impl Member {
             stamp: Stamp::default(),
             has_absent_member: reachable.is_some(),
             reachable_sites: reachable.into_iter().map(str::to_owned).collect(),
-            local_sites: Vec::new(),
+            local_sites: met.iter().map(|site| (*site).to_owned()).collect(),
+            has_remote_seeds: !met.is_empty(),
         }
         .edit(request)
     }

@@ -43,6 +43,24 @@ fn any_truncation_or_changed_byte_is_set_aside_and_the_copy_is_used() {
 }
 
 #[test]
+fn deleted_file_log_or_directory_is_noticed_and_takes_no_entry_until_it_is_saved_again() {
+    for deleted in ["list", "list.copy", "list.log", "list.copy.log", ""] {
+        let (directory, store) = saved();
+        store.append("list", &4).unwrap();
+        assert!(!store.has_lost("list"));
+        let path = directory.path().join(deleted);
+        if deleted.is_empty() { fs::remove_dir_all(path) } else { fs::remove_file(path) }.unwrap();
+        assert!(store.has_lost("list"), "{deleted}");
+        assert!(store.append("list", &5).is_err(), "{deleted}");
+
+        store.save("list", &[1, 2, 3, 4, 5]).unwrap();
+        assert!(!store.has_lost("list") && !store.is_failing(), "{deleted}");
+        assert_eq!(store.load::<Vec<u8>>("list"), [[1, 2, 3, 4, 5]; 2]);
+        assert!(File::open(directory.path()).unwrap().try_lock().is_err(), "the directory is locked");
+    }
+}
+
+#[test]
 fn failed_write_keeps_the_old_contents_and_is_a_problem_until_one_succeeds() {
     let (directory, store) = saved();
     let obstacle = directory.path().join("list.new");

@@ -182,6 +182,16 @@ impl BackendCheck {
         matches!(self.health(), Health::Healthy | Health::Unhealthy) && self.tracker.is_undecided()
     }
 
+    /// Returns the start of the latest check, if the server has passed or [denied](Outcome::Denied) it. A refusal does not
+    /// count, because a firewall may have sent it.
+    pub fn answered_at(&self) -> Option<Instant> {
+        if self.failing_since.is_none() {
+            self.last_success_at
+        } else {
+            self.last_denial_at.filter(|at| self.last_failure_at == Some(*at))
+        }
+    }
+
     /// Returns true if the latest check got a reply or a refusal, which failed it.
     pub(crate) const fn has_wrong_answer(&self) -> bool {
         self.failing_since.is_some() && !self.is_silent

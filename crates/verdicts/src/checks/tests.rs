@@ -63,6 +63,28 @@ fn health_and_counters_follow_the_service_identity() {
 }
 
 #[test]
+fn server_has_answered_only_if_it_passed_or_denied_its_latest_check() {
+    use Outcome::{Denied, Passed, Rejected, Silent};
+    for (outcomes, has_answered) in [
+        ([Silent, Passed], true),
+        ([Passed, Denied], true),
+        ([Passed, Rejected], false),
+        ([Denied, Rejected], false),
+        ([Denied, Silent], false),
+    ] {
+        let mut checks = start();
+        reload(&mut checks, &checked());
+        let status = Arc::clone(&checks.ordered[0]);
+        let subscriber =
+            Subscriber { status, thresholds: Thresholds { rise: 2, fall: 2 }, is_own_server: false };
+        let latest = epoch() + std::time::Duration::from_secs(1);
+        subscriber.record(&result_at(epoch(), outcomes[0]));
+        subscriber.record(&result_at(latest, outcomes[1]));
+        assert_eq!(checks.statuses()[0].answered_at(), has_answered.then_some(latest), "{outcomes:?}");
+    }
+}
+
+#[test]
 fn service_is_undecided_until_its_checks_have_decided() {
     let (mut checks, config) = (start(), checked());
     reload(&mut checks, &config);

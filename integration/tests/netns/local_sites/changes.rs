@@ -114,3 +114,46 @@ fn site_whose_servers_drop_the_source_prefix_sends_pollers_away_until_they_admit
     }
     eventually("site b serves again", || status(3, "web-b") == 200 && status(4, "web-b") == 200);
 }
+
+#[test]
+fn one_name_stands_for_the_service_of_each_site() {
+    let sites = Sites::start();
+    let addresses = format!("site_addresses = {{ a = '10.1.0.100', b = '10.2.0.100' }}\n{SOURCES}");
+    let web = service("web", VIP_A, "snat", &[1, 2], &addresses).replace("address = '10.1.0.100'\n", "");
+    let run = |id, command: &str| sites.daemons.run_ok(id, &command.split(' ').collect::<Vec<_>>());
+    let count = |command: &str, list: &str| {
+        json(&sites, 1, &command.split(' ').collect::<Vec<_>>())[list].as_array().map(Vec::len)
+    };
+    run(3, &format!("apply {} --site b", sites.file(&web)));
+    assert_eq!(count("services", "services"), Some(1));
+    sites.apply(1, &web);
+    let pools = [sites.open(1, VIP_A, 'a'), sites.open(2, VIP_B, 'b')];
+    let exported = run(1, "export");
+    assert_eq!(exported.matches("[[service]]").count(), 1, "{exported}");
+    assert_eq!(json(&sites, 3, &["apply", &sites.file(&exported), "--prune"])["changed"], false);
+
+    eventually("both sites' connections are listed", || {
+        count("connections --service web", "connections") == Some(20)
+    });
+    assert_eq!(count("connections --service web-b", "connections"), Some(10));
+    assert_eq!(count("top --service web", "clients"), Some(2));
+    let events = run(1, "events --service web");
+    assert!(events.contains("web-a") && events.contains("web-b"), "{events}");
+    assert_has(&run(1, "rebalance web --dry-run"), "site b:");
+    assert_eq!([1, 3].map(|id| sites.daemons.get(id, "/healthz/services/web").expect("a reply").0), [200; 2]);
+    drop(pools);
+
+    for (set, clear, list) in [
+        ("drain 10.1.0.21 --wait", "undrain web 10.1.0.21 --wait", "overrides"),
+        ("block 198.51.100.7 --service web", "unblock 198.51.100.7 --service web", "blocks"),
+    ] {
+        run(3, set);
+        assert_eq!(count("status", list), Some(2), "{set}");
+        run(1, clear);
+        assert_eq!(count("status", list).unwrap_or_default(), 0, "{clear}");
+    }
+    run(3, "backend remove web 10.2.0.22 --wait");
+    assert!(!run(1, "export").contains("10.2.0.22\""));
+    run(1, "service remove web --force");
+    assert_eq!(count("services", "services"), Some(0));
+}

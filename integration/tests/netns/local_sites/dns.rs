@@ -45,8 +45,8 @@ impl Recipe {
             sites.daemons.spawn(id);
         }
         sites.settle();
-        sites.apply(1, block("name = \"web-berlin\""));
-        sites.apply(1, block("name = \"health-berlin\""));
+        sites.apply(1, block("name = \"web\""));
+        sites.apply(1, block("name = \"health\""));
 
         for (name, words) in
             [("pdns.conf", "launch="), ("named.conf", "type master"), ("example.com.zone", "$ORIGIN")]

@@ -4,6 +4,7 @@ mod changes;
 mod displays;
 mod dns;
 pub(crate) mod network;
+mod recipe;
 mod remote_backends;
 
 use std::net::TcpStream;

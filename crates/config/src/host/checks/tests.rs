@@ -34,6 +34,14 @@ impl Network for Host {
         None
     }
 
+    fn is_tunnel(&self, interface: &str) -> bool {
+        interface == "wg0"
+    }
+
+    fn vrf_of(&self, interface: &str) -> Option<String> {
+        (interface == "eth7").then(|| "blue".to_owned())
+    }
+
     fn route_to(&self, destination: IpAddr) -> Option<RouteInfo> {
         let text = destination.to_string();
         if destination.is_ipv6() {
@@ -77,6 +85,13 @@ fn refused(changes: &[(&str, &str)]) -> String {
     let errors = read(changes).expect_err("an invalid file was accepted");
     assert_eq!(errors.len(), 1, "{errors:?}");
     errors[0].to_string()
+}
+
+#[test]
+fn tunnel_and_interface_in_a_vrf_are_refused() {
+    assert!(refused(&[("eth0", "wg0")]).contains("wg0 is a tunnel"));
+    assert!(refused(&[("eth0", "eth7")]).contains("eth7 is in VRF blue"));
+    assert_eq!(warned(&[("eth0", "eth1")]), "");
 }
 
 #[test]

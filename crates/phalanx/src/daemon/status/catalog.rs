@@ -67,6 +67,10 @@ impl CatalogSource for Source {
         super::run_blocking(move || catalog.export(&configured, &sources)).await
     }
 
+    fn has_local_sites(&self) -> bool {
+        self.reloader.in_force().has_local_sites()
+    }
+
     async fn history(&self, limit: usize) -> Result<History, Refusal> {
         let catalog = self.catalog.clone();
         super::run_blocking(move || catalog.history(limit)).await

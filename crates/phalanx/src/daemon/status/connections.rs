@@ -49,12 +49,12 @@ impl ConnectionList {
     ) -> Result<Connections, Refusal> {
         let status = self.member.shared.status.load_full();
         let services = service_directory(&status);
-        let selection = Selection::new(query, &services, |id| status.cluster.get(id).is_some())?;
+        let selection = select(query, &status, &services)?;
         let has_sources = selection.source.is_some()
             || status.all_sites.services.iter().any(|service| service.sources().next().is_some());
         let ask = |id: MemberId, absent: Vec<MemberId>| {
             let list = Arc::clone(&self);
-            let selection = selection.clone();
+            let selection = selection.for_member(id);
             async move {
                 if id == list.member.local {
                     list.scanner.share(selection, absent).await
@@ -74,13 +74,13 @@ impl ConnectionList {
 
     pub(super) async fn list_top_clients(self: Arc<Self>, query: TopQuery) -> Result<TopClients, Refusal> {
         let TopQuery { service, ipv4_prefix, ipv6_prefix, limit } = query;
-        let (services, grouping) =
-            (service_directory(&self.member.shared.status.load()), (ipv4_prefix, ipv6_prefix));
-        let selection =
-            Selection::new(ConnectionQuery { service, ..ConnectionQuery::default() }, &services, |_| true)?;
+        let status = self.member.shared.status.load_full();
+        let grouping = (ipv4_prefix, ipv6_prefix);
+        let query = ConnectionQuery { service, ..ConnectionQuery::default() };
+        let selection = select(query, &status, &service_directory(&status))?;
         let ask = |id: MemberId, absent: Vec<MemberId>| {
             let list = Arc::clone(&self);
-            let selection = selection.clone();
+            let selection = selection.for_member(id);
             async move {
                 if id == list.member.local {
                     list.scanner.search(selection, absent, Some(grouping)).await
@@ -155,4 +155,24 @@ impl ConnectionList {
         let absent = absent.into_iter().map(MemberId).collect();
         self.member.runtime.spawn(async move { reply.send(&list.scanner.share(selection, absent).await) });
     }
+}
+
+/// Resolves a query. For a common name, each member lists the connections of its own site's service.
+fn select(
+    mut query: ConnectionQuery,
+    status: &super::Status,
+    services: &phalanx_status::ServiceDirectory,
+) -> Result<Selection, Refusal> {
+    let all = &status.all_sites.services;
+    let named =
+        query.service.as_ref().map(|name| phalanx_config::services_named(all, name)).unwrap_or_default();
+    if let Some(first) = named.first().filter(|_| status.configured.has_local_sites()) {
+        query.service = Some(first.name.clone());
+    }
+    let mut selection = Selection::new(query, services, |id| status.cluster.get(id).is_some())?;
+    for member in status.cluster.members.iter() {
+        let own = named.iter().find(|service| service.is_at(&member.metadata.site));
+        selection.service_by_member.extend(own.map(|service| (member.id, service.key())));
+    }
+    Ok(selection)
 }

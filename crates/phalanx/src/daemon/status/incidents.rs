@@ -292,17 +292,37 @@ impl Incidents {
         let outages = site_events::outages(&problems.history().select(&of_problems), lasts);
         let mut events = problems.history().select(query);
         let status = self.member.shared.status.load();
-        site_events::mark_explained(&mut events, &outages, &status.services, |id| self.sites.site_of(id));
+        site_events::mark_explained(&mut events, &outages, &status.all_sites.services, |id| {
+            self.sites.site_of(id)
+        });
         events
     }
 
     /// Returns the events of all members.
     pub(super) async fn cluster_events(self: Arc<Self>, query: EventQuery) -> Events {
-        let (replies, missing) = self.member.ask_peers(peer_rpc::Events(Json(query.clone()))).await;
+        let status = self.member.shared.status.load_full();
+        let named = query
+            .service
+            .iter()
+            .flat_map(|name| phalanx_config::services_named(&status.all_sites.services, name));
+        let mut queries: Vec<EventQuery> = named
+            .map(|service| EventQuery { service: Some(service.name.clone()), ..query.clone() })
+            .collect();
+        if queries.is_empty() {
+            queries.push(query.clone());
+        }
+        let mut lists = Vec::new();
+        let mut missing = Vec::new();
+        for query in &queries {
+            let (replies, silent) = self.member.ask_peers(peer_rpc::Events(Json(query.clone()))).await;
+            lists.extend(replies.into_iter().map(|(id, Json(events))| (id.0, events)));
+            missing.extend(silent);
+        }
+        missing.sort_unstable();
+        missing.dedup();
         run_blocking(move || {
-            let own = (self.member.local.0, self.own_events(&query));
-            let peers = replies.into_iter().map(|(id, Json(events))| (id.0, events));
-            Events { events: history::merged(peers.chain([own]), query.limit), missing }
+            lists.extend(queries.iter().map(|query| (self.member.local.0, self.own_events(query))));
+            Events { events: history::merged(lists, query.limit), missing }
         })
         .await
     }

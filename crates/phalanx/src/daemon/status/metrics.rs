@@ -176,6 +176,9 @@ impl Source {
         let owned = count.counts.share(&[]);
         let traffic = by_backend(totals);
         let handshakes = lock(&self.queries.handshakes.ledger).totals();
+        let expected = phalanx_verdicts::expected_failures(&status.services, |service, backend| {
+            status.health.get(service.key(), service.backend_id(backend))
+        });
         let mut samples = Vec::new();
         let mut push = |metric, labels: &[&str], value| samples.push(Sample::new(metric, labels, value));
         for service in status.services.iter() {
@@ -187,6 +190,8 @@ impl Source {
                 let healthy = !status.health.is_unhealthy(service.key(), id);
                 let labels = [&*service.name, &*backend.key().to_string()];
                 push(&metrics::BACKEND_HEALTHY, &labels, u64::from(healthy));
+                let is_expected = expected.contains(&(service.key(), backend.key()));
+                push(&metrics::BACKEND_FAILURE_EXPECTED, &labels, u64::from(is_expected));
                 push(&metrics::BACKEND_WEIGHT, &labels, backend.weight.into());
                 push(&metrics::BACKEND_DRAINED, &labels, u64::from(backend.effective_weight() == 0));
                 if service.protocol == Protocol::Tcp {

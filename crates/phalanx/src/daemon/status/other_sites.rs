@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use phalanx_admin::{Action, Done, Explain, FlowQuery, Freshness, Order, RebalanceOrder, Refusal};
-use phalanx_config::{DocumentFormat, ServiceSpec, Validator, counted};
+use phalanx_config::{BackendSites, DocumentFormat, ServiceSpec, Validator, counted, services_named};
 use phalanx_flow::MemberId;
 
 use super::{Source, explain, run_blocking};
@@ -135,9 +135,7 @@ impl Source {
         let services = &status.all_sites.services;
         let targets = match (&order.host, &order.backend) {
             (Some(host), _) => name_lookup::host(services, host),
-            (None, Some(backend)) => {
-                name_lookup::backends(services, order.service.as_deref(), backend).map(|one| vec![one])
-            }
+            (None, Some(backend)) => name_lookup::backends(services, order.service.as_deref(), backend),
             (None, None) => return Ok(()),
         };
         // The control task words the refusal of an unknown name.
@@ -161,12 +159,13 @@ impl Source {
                 None => silent.push(site),
             }
         }
+        let backend_sites = BackendSites::new(services);
         for (service, keys) in &targets {
             let mut unasked = status.absent_sites_of(service);
             unasked.extend(silent.iter().map(String::as_str).filter(|site| service.is_at(site)));
             for backend in service.backends.iter().filter(|backend| keys.contains(&backend.key())) {
                 if let Some(site) =
-                    unasked.iter().find(|site| backend.site.is_empty() || backend.site == **site)
+                    unasked.iter().find(|site| backend_sites.of(backend).is_none_or(|own| own == **site))
                 {
                     let reason = format!(
                         "site {site} is unreachable, and {} may be its last usable backend of service {}, so nothing was changed",
@@ -182,17 +181,23 @@ impl Source {
 
     async fn rebalance_each_site(&self, order: &RebalanceOrder) -> Result<Done, Refusal> {
         let status = self.member.shared.status.load_full();
-        let here = self.act_here(Action::Rebalance(order.clone()));
-        let Some(service) = status.all_sites.services.iter().find(|service| service.name == order.service)
-        else {
-            return here.await;
-        };
+        let services = services_named(&status.all_sites.services, &order.service);
+        if services.is_empty() {
+            return self.act_here(Action::Rebalance(order.clone())).await;
+        }
         let own_site = self.reloader.in_force().member.site.clone();
         let mut replies = Vec::new();
-        if service.is_at(&own_site) {
-            replies.push((own_site, Some(SiteReply::Done(Box::new(here.await?)))));
+        // This site comes first, so that no other has begun when it refuses.
+        let (own, others): (Vec<_>, Vec<_>) =
+            services.into_iter().partition(|service| service.is_at(&own_site));
+        for service in own.into_iter().chain(others) {
+            let order = RebalanceOrder { service: service.name.clone(), ..order.clone() };
+            if service.is_at(&own_site) {
+                let done = self.act_here(Action::Rebalance(order.clone())).await?;
+                replies.push((own_site.clone(), Some(SiteReply::Done(Box::new(done)))));
+            }
+            replies.extend(self.ask_serving_sites(&status, service, SiteRequest::Rebalance(order)).await);
         }
-        replies.extend(self.ask_serving_sites(&status, service, SiteRequest::Rebalance(order.clone())).await);
         site_results::rebalance(replies)
     }
 

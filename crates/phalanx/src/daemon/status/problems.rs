@@ -35,7 +35,7 @@ impl ProblemList {
     fn own(&self) -> Vec<ClusterProblem> {
         let mut problems = self.member.own_problems();
         let status = self.member.shared.status.load();
-        site_reach::mark_explained(&mut problems, &status.services, |id| self.sites.site_of(id));
+        site_reach::mark_explained(&mut problems, &status.all_sites.services, |id| self.sites.site_of(id));
         problems
     }
 

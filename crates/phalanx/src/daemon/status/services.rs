@@ -1,6 +1,6 @@
 //! Builds the admin API's list of services and backends.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use phalanx_admin::{BackendHealth, BackendStatus, Occupancy, Override, ServiceStatus, Services};
 use phalanx_flow::{BackendId, Method};
@@ -11,7 +11,7 @@ use super::{Source, Status};
 use crate::daemon::policy::sites::site_results;
 use crate::daemon::site_requests::Description;
 use phalanx_advertise::Advertisements;
-use phalanx_config::ServiceSpec;
+use phalanx_config::{BackendSites, ServiceSpec};
 use phalanx_control::overrides::Subject;
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_forwarder::{BackendKey, ServiceKey};
@@ -50,6 +50,7 @@ impl Source {
                     address: backend.address,
                     port: backend.port,
                     name: Some(backend.name.clone()).filter(|name| !name.is_empty()),
+                    site: None,
                     member: backend.member.map(|id| id.0),
                     priority: backend.member.and_then(|id| vips.priority(id, service.address)),
                     weight: backend.weight,
@@ -106,6 +107,8 @@ impl Source {
         }));
         ServiceStatus {
             name: service.name.clone(),
+            site: service.only_site().map(str::to_owned),
+            common_name: None,
             source: status.all_sites.configured.source(index),
             address: service.address,
             port: service.port,
@@ -154,6 +157,8 @@ impl Source {
             status.health.get(service.key(), service.backend_id(backend))
         });
         let unreachable = self.queries.sites.unreachable();
+        let backend_sites = BackendSites::new(&status.all_sites.services);
+        let names: HashSet<&str> = status.all_sites.services.iter().map(|service| &*service.name).collect();
         Services {
             coverage: None,
             catalog: Some(self.catalog.status(&status.configured)),
@@ -173,6 +178,11 @@ impl Source {
                         &traffic,
                     );
                     shown.takeover = takeover(&status, service, totals);
+                    shown.common_name =
+                        service.common_name().filter(|name| !names.contains(name)).map(str::to_owned);
+                    for (shown, backend) in shown.backends.iter_mut().zip(&service.backends) {
+                        shown.site = backend_sites.of(backend).map(str::to_owned);
+                    }
                     for backend in &mut shown.backends {
                         backend.failure_expected = expected.contains(&(service.key(), backend.key()));
                         if service.method == Method::Snat {

@@ -7,6 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use phalanx_admin::SiteStatus;
+use phalanx_config::BackendSites;
+use phalanx_control::overrides::Suspension;
 use phalanx_control::planner::RowCounts;
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
@@ -15,6 +17,7 @@ use phalanx_status::lock;
 
 use super::{MemberHandle, Status};
 use crate::daemon::peer_rpc::{self, Json, Limits, Responder};
+use crate::daemon::policy::sites::dead_sites::DeadSites;
 use crate::daemon::policy::sites::site_reach::{ASK_EVERY, Reports, SiteMember, SiteReach, report_lifetime};
 
 /// Shorter than the time in which a member can join and be confirmed down, so that its site is known by then.
@@ -108,11 +111,37 @@ impl SiteList {
                 status.all_sites.services.iter().flat_map(|service| &service.sites).map(String::as_str),
             );
         }
-        SiteReach { own_site, members, unmet, drained: status.overrides.drained_sites(status.at).collect() }
+        let named = status.all_sites.services.iter().flat_map(|service| &service.sites).map(String::as_str);
+        let mut retired: BTreeSet<&str> = named.collect();
+        retired.retain(|site| status.overrides.suspensions(site).any(|one| one == Suspension::Site));
+        let drained = status.overrides.drained_sites(status.at).collect();
+        SiteReach { own_site, members, unmet, drained, retired, dead: BTreeSet::new() }
+    }
+
+    /// Returns the argument of [`DeadSites::update`].
+    fn absent<'a>(&self, status: &Status, sites: &'a [SiteStatus]) -> BTreeMap<&'a str, Option<Instant>> {
+        let absent = sites.iter().filter(|site| site.reachable == Some(false) && site.members == 0);
+        let mut absent: BTreeMap<&str, Option<Instant>> = absent.map(|site| (&*site.name, None)).collect();
+        if absent.is_empty() {
+            return absent;
+        }
+        let replies = self.member.check_replies(&status.services);
+        let backend_sites = BackendSites::new(&status.all_sites.services);
+        for service in status.services.iter() {
+            for backend in &service.backends {
+                if let Some(latest) = backend_sites.of(backend).and_then(|site| absent.get_mut(site))
+                    && let Some(&reply) = replies.get(&(service.key(), service.backend_id(backend)))
+                {
+                    *latest = Some(latest.map_or(reply, |latest| latest.max(reply)));
+                }
+            }
+        }
+        absent
     }
 
     async fn judge(self: Arc<Self>) {
         let reporter = self.member.shared.problems.reporter();
+        let mut dead_sites = DeadSites::default();
         loop {
             phalanx_status::next_tick(JUDGE_EVERY).await;
             let status = self.member.shared.status.load_full();
@@ -120,6 +149,8 @@ impl SiteList {
             lock(&self.sites).extend(known.map(|member| (member.id, member.metadata.site.clone())));
             let reach = self.reach(&status);
             let sites = reach.sites([], &lock(&self.reports));
+            let reach =
+                SiteReach { dead: dead_sites.update(Instant::now(), &self.absent(&status, &sites)), ..reach };
             let services = &status.all_sites.services;
             reporter
                 .report(Instant::now(), reach.conditions(&sites, status.configured.owner_site(), services));

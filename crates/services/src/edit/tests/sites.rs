@@ -106,3 +106,50 @@ fn document_without_a_service_of_the_site_neither_prunes_it_nor_hides_a_misspell
         }
     }
 }
+
+#[test]
+fn rebuilt_site_adds_no_service_of_a_site_that_it_has_never_met() {
+    const BACKUP: &str = "shop/11/a blog/12/b both/13/ab all/14/";
+    for (met, words, site, force, expected) in [
+        (&["b"][..], BACKUP, None, false, Err("has: shop, both, all;")),
+        (&["b"], BACKUP, Some("b"), false, Ok("blog")),
+        (&["b"], BACKUP, Some("b"), true, Ok("blog")),
+        (&["b"], BACKUP, None, true, Ok("blog both all")),
+        (&["b"], "shop/11/a", None, true, Err("never met")),
+        (&["b", "c"], BACKUP, None, false, Err("has: shop, both;")),
+        (&["a", "b"], BACKUP, None, false, Ok("shop blog both all")),
+    ] {
+        let rebuilt = Member(Applied::new(Catalog::new(ReplicaId(1)), None));
+        let edit =
+            EditRequest { site: site.map(str::to_owned), force, ..request(apply(&document(words), true)) };
+        match (rebuilt.try_with_sites(&edit, Some("b"), met), expected) {
+            (Ok(edited), Ok(expected)) => assert_eq!(names(&edited), expected, "{met:?} {site:?} {force}"),
+            (Err(refusal), Err(part)) => assert!(format!("{refusal:?}").contains(part), "{refusal:?}"),
+            (result, _) => panic!("{met:?} {site:?} {force}: {:?}", result.map(|edited| names(&edited))),
+        }
+    }
+    let after_restart = request(apply(&document("shop/11/a+ news/15/a"), false));
+    assert!(member().try_with_sites(&after_restart, Some("b"), &["b"]).is_ok(), "its catalog shows the site");
+}
+
+#[test]
+fn common_name_addresses_the_service_of_each_site() {
+    let mut member = Member::new(1);
+    member.commit(apply(&document("shop-a/11/a shop-b/12/b+ shop-c/13/a"), true));
+    let backend = |address: &str| ("shop".to_owned(), address.to_owned());
+    let (service, added) = backend("10.0.2.22");
+    let put = Edit::PutBackend { service, backend: added, document: toml("") };
+    let of_site = EditRequest { site: Some("b".to_owned()), ..request(put.clone()) };
+    assert_eq!(member.try_request(&of_site).unwrap().stated.len(), 1);
+    assert_eq!(member.commit(put).len(), 2);
+
+    member.commit(Edit::RemoveBackend { service: "shop-a".to_owned(), backend: "10.0.2.22".to_owned() });
+    let (service, backend) = backend("10.0.2.22");
+    let remove = Edit::RemoveBackend { service, backend };
+    assert_eq!(member.commit(remove.clone()).len(), 1, "only one site still has it");
+    assert!(member.try_edit(remove).is_err());
+    assert_eq!(
+        names(&member.try_edit(Edit::RemoveService { service: "shop".to_owned() }).unwrap()),
+        "shop-c"
+    );
+}

@@ -291,7 +291,9 @@ fn healed_cut_returns_the_unreplaced_remote_backends_of_one_sites_service() {
     sites.cut();
     sites.daemons.until_health(1, 0, ["healthy", "unhealthy"]);
     eventually("the remote primary is drained, but not the idle spare", || {
-        drained() == Some(1) && sites.daemons.backend_status(1, 1, 1)["drain"] == true
+        // Regular backends are listed before spares.
+        let primary = sites.daemons.backend_status(1, 1, 0);
+        drained() == Some(1) && primary["address"] == "10.2.0.21" && primary["drain"] == true
     });
     sites.heal();
     eventually("the drain is cleared", || drained() == Some(0));

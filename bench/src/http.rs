@@ -123,10 +123,12 @@ pub(super) fn nginx(host: &Host, directory: &Path) -> Result<KillOnDrop> {
         .map(|kind| format!("{kind}_temp_path {prefix}.{kind};"))
         .concat();
     fs::write(format!("{prefix}.large"), vec![b'x'; LARGE_BYTES])?;
+    // `mirror` makes nginx read a request's body before it responds.
     let text = format!(
         "daemon off; master_process off; pid {prefix}.pid; error_log stderr; events {{ worker_connections 16384; }}\n\
          http {{ access_log off; {temporary} server {{ listen [::]:{SERVICE_PORT} ipv6only=off backlog=4096; \
-         location / {{ return 200 ok; }} location = /large {{ alias {prefix}.large; }} }} }}\n"
+         location / {{ return 200 ok; }} location = /large {{ alias {prefix}.large; }} \
+         location = /upload {{ client_body_buffer_size 2m; mirror /; empty_gif; }} }} }}\n"
     );
     fs::write(&file, text)?;
     let mut command = Command::new("nginx");

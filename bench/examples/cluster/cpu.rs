@@ -105,7 +105,10 @@ pub(crate) fn run(options: &Options, candidates: &[Candidate]) -> Result<()> {
                 continue;
             }
         };
-        compare(options, work, &contenders, time)?;
+        let rounds = compare(options, work, &contenders, time)?;
+        if contenders.len() > without_ufw {
+            print_cost_of_ufw(&contenders[..without_ufw], &rounds);
+        }
     }
     if contenders.len() > without_ufw {
         compare(options, Work::OtherConnection, &contenders[without_ufw..], time)?;
@@ -113,7 +116,13 @@ pub(crate) fn run(options: &Options, candidates: &[Candidate]) -> Result<()> {
     Ok(())
 }
 
-fn compare(options: &Options, work: Work, contenders: &[Contender], time: Duration) -> Result<()> {
+/// Prints the contenders' costs, and returns those of each round.
+fn compare(
+    options: &Options,
+    work: Work,
+    contenders: &[Contender],
+    time: Duration,
+) -> Result<Vec<Vec<Cost>>> {
     let mut rounds: Vec<Vec<Cost>> = Vec::new();
     for _ in 0..options.rounds {
         let at_rest = cpu_at_rest(time / 2)?;
@@ -138,7 +147,18 @@ fn compare(options: &Options, work: Work, contenders: &[Contender], time: Durati
     let rows: Vec<_> = contenders.iter().enumerate().map(row).collect();
     let head = ["", "CPU µs", "÷ HAProxy", "÷ nftables", "per second", "÷ HAProxy"];
     table::print(&format!("cpu: {work:?}"), &head, &rows);
-    Ok(())
+    Ok(rounds)
+}
+
+/// Each round has the costs of the `plain` contenders, and then those of the same with ufw, except for nftables.
+fn print_cost_of_ufw(plain: &[Contender], rounds: &[Vec<Cost>]) {
+    let twins = plain.iter().enumerate().filter(|(at, _)| *at != NFTABLES).zip(plain.len()..);
+    let row = |((at, contender), twin): ((usize, &Contender), usize)| {
+        let added = || rounds.iter().map(|round| round[twin].microseconds - round[at].microseconds);
+        let (least, most) = (added().fold(f64::MAX, f64::min), added().fold(f64::MIN, f64::max));
+        vec![contender.name.clone(), format!("{:.1}", median(added())), format!("{least:.1} to {most:.1}")]
+    };
+    table::print("cpu: added by ufw", &["", "CPU µs", "range"], &twins.map(row).collect::<Vec<_>>());
 }
 
 /// Uses the kernel's statistics, so no other BPF program may be busy. They add two readings of the clock to each run.

@@ -24,8 +24,8 @@ const BALANCERS_CPU: u32 = 1;
 /// The spinner reads the clock far more often than this, unless something else has its CPU.
 const LONGEST_STEP: Duration = Duration::from_nanos(400);
 
-/// The time after a turn of short connections in which the members replicate their ends, and remove their records.
-const CLEAN_UP: Duration = Duration::from_secs(2);
+/// The time after a turn of short connections in which the members remove their records, which stay for `reset_linger`.
+const CLEAN_UP: Duration = Duration::from_secs(9);
 
 /// A unit of work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,7 +84,7 @@ impl Pair {
         let start = Instant::now();
         let (units, used) = spin_during(|| {
             let units = self.run(work, time);
-            if matches!(work, Work::Connection | Work::OtherConnection) {
+            if work == Work::Connection && self.site.pid(1).is_some() {
                 thread::sleep(CLEAN_UP);
             }
             units
@@ -101,7 +101,7 @@ impl Pair {
         let (connections, lua) = match work {
             Work::Request(connections) => (connections, String::new()),
             Work::Download => (4, "wrk.path = '/large'".to_owned()),
-            Work::Upload => (4, format!("wrk.method = 'POST'\nwrk.body = string.rep('x', {LARGE_BYTES})")),
+            Work::Upload => (4, format!("wrk.path = '/upload'\nwrk.body = string.rep('x', {LARGE_BYTES})")),
             Work::Connection => (32, CLOSE.to_owned()),
             Work::OtherConnection => {
                 target = SocketAddr::new(self.site.host(1).address(target.is_ipv6()), OTHER_PORT);

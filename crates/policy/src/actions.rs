@@ -429,7 +429,8 @@ impl Actions<'_> {
         let are_last =
             if backends.len() == 1 { "is the last usable backend" } else { "are the last usable backends" };
         let advice = if service.is_primary_only() && has_other(false) {
-            "; to take the primary out, first switch the database over to a replica"
+            "; to take the primary out, first switch the database over to a replica, and wait until `phalanx services` \
+             shows that"
         } else {
             ""
         };

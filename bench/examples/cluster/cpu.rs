@@ -15,6 +15,9 @@ use crate::{Candidate, Options};
 /// The handover of the members' start lasts for the default `linger`. Meanwhile they do not batch their records.
 const HANDOVER: Duration = Duration::from_secs(60);
 
+/// The turns with and without ufw in each round.
+const TURNS_PER_ROUND: u16 = 10;
+
 /// The positions of the references among the balancers.
 const HAPROXY: usize = 0;
 const NFTABLES: usize = 1;
@@ -40,7 +43,7 @@ pub(crate) enum Difference {
     Ipv6,
     ThreeMembers,
     LeastConnections,
-    /// Measure HAProxy and each program with ufw too, and then the host's other connections.
+    /// Instead of the units, measure what ufw adds to a connection, and what a member adds to the host's other ones.
     Ufw,
 }
 
@@ -59,10 +62,13 @@ pub(crate) fn run(options: &Options, candidates: &[Candidate]) -> Result<()> {
         ufw: false,
         database: options.units.contains(&Unit::Transaction),
     };
+    let has_ufw = options.with.contains(&Difference::Ufw);
     let start = |name: &str, balancer, variant, candidate: &Candidate| {
         let pair = Pair::start(balancer, variant, candidate.forwarder, &candidate.program)
             .context(name.to_owned())?;
-        pair.separate_cpus()?;
+        if !has_ufw {
+            pair.separate_cpus()?;
+        }
         anyhow::Ok(Contender { name: name.to_owned(), pair })
     };
     let first = &candidates[0];
@@ -73,18 +79,15 @@ pub(crate) fn run(options: &Options, candidates: &[Candidate]) -> Result<()> {
     for candidate in candidates {
         contenders.push(start(&candidate.name, Balancer::Phalanx("snat"), variant, candidate)?);
     }
-    let without_ufw = contenders.len();
-    if options.with.contains(&Difference::Ufw) {
+    if has_ufw {
         let variant = Variant { ufw: true, ..variant };
-        contenders.push(start("HAProxy, ufw", Balancer::Haproxy, variant, first)?);
+        let mut twins = vec![start("HAProxy", Balancer::Haproxy, variant, first)?];
         for candidate in candidates {
-            contenders.push(start(
-                &format!("{}, ufw", candidate.name),
-                Balancer::Phalanx("snat"),
-                variant,
-                candidate,
-            )?);
+            twins.push(start(&candidate.name, Balancer::Phalanx("snat"), variant, candidate)?);
         }
+        contenders.remove(NFTABLES);
+        thread::sleep(HANDOVER);
+        return compare_ufw(options, &contenders.iter().zip(&twins).collect::<Vec<_>>());
     }
     let started = Instant::now();
 
@@ -101,28 +104,16 @@ pub(crate) fn run(options: &Options, candidates: &[Candidate]) -> Result<()> {
             Unit::Transaction => Work::Transaction,
             Unit::Packet => {
                 let direct = start("DSR", Balancer::Phalanx("l2"), variant, first)?;
-                compare_programs(options, &direct, &contenders[NFTABLES + 1..without_ufw], time)?;
+                compare_programs(options, &direct, &contenders[NFTABLES + 1..], time)?;
                 continue;
             }
         };
-        let rounds = compare(options, work, &contenders, time)?;
-        if contenders.len() > without_ufw {
-            print_cost_of_ufw(&contenders[..without_ufw], &rounds);
-        }
-    }
-    if contenders.len() > without_ufw {
-        compare(options, Work::OtherConnection, &contenders[without_ufw..], time)?;
+        compare(options, work, &contenders, time)?;
     }
     Ok(())
 }
 
-/// Prints the contenders' costs, and returns those of each round.
-fn compare(
-    options: &Options,
-    work: Work,
-    contenders: &[Contender],
-    time: Duration,
-) -> Result<Vec<Vec<Cost>>> {
+fn compare(options: &Options, work: Work, contenders: &[Contender], time: Duration) -> Result<()> {
     let mut rounds: Vec<Vec<Cost>> = Vec::new();
     for _ in 0..options.rounds {
         let at_rest = cpu_at_rest(time / 2)?;
@@ -131,7 +122,6 @@ fn compare(
         rounds.push(contenders.iter().map(cost).collect::<Result<_>>()?);
     }
     let of = |figure: &dyn Fn(&[Cost]) -> f64| median(rounds.iter().map(|round| figure(round)));
-    let has_nftables = work != Work::OtherConnection;
     let row = |(at, contender): (usize, &Contender)| {
         let ratio_to =
             |other: usize| format!("{:.2}", of(&|round| round[at].microseconds / round[other].microseconds));
@@ -139,7 +129,7 @@ fn compare(
             contender.name.clone(),
             format!("{:.1}", of(&|round| round[at].microseconds)),
             ratio_to(HAPROXY),
-            if has_nftables { ratio_to(NFTABLES) } else { String::new() },
+            ratio_to(NFTABLES),
             format!("{:.0}", of(&|round| round[at].rate)),
             format!("{:.2}", of(&|round| round[at].rate / round[HAPROXY].rate)),
         ]
@@ -147,18 +137,49 @@ fn compare(
     let rows: Vec<_> = contenders.iter().enumerate().map(row).collect();
     let head = ["", "CPU µs", "÷ HAProxy", "÷ nftables", "per second", "÷ HAProxy"];
     table::print(&format!("cpu: {work:?}"), &head, &rows);
-    Ok(rounds)
+    Ok(())
 }
 
-/// Each round has the costs of the `plain` contenders, and then those of the same with ufw, except for nftables.
-fn print_cost_of_ufw(plain: &[Contender], rounds: &[Vec<Cost>]) {
-    let twins = plain.iter().enumerate().filter(|(at, _)| *at != NFTABLES).zip(plain.len()..);
-    let row = |((at, contender), twin): ((usize, &Contender), usize)| {
-        let added = || rounds.iter().map(|round| round[twin].microseconds - round[at].microseconds);
-        let (least, most) = (added().fold(f64::MAX, f64::min), added().fold(f64::MIN, f64::max));
-        vec![contender.name.clone(), format!("{:.1}", median(added())), format!("{least:.1} to {most:.1}")]
+/// Measures what ufw adds to a short connection, for each pair of contenders without and with it.
+///
+/// That is less than the changes of a shared machine's speed, so the two alternate in many short turns. All hosts share one
+/// CPU, because the number of interrupts between two varies even more.
+fn compare_ufw(options: &Options, pairs: &[(&Contender, &Contender)]) -> Result<()> {
+    let mut turns = vec![Vec::new(); pairs.len()];
+    for round in 0..options.rounds * TURNS_PER_ROUND {
+        for (turns, (plain, with_ufw)) in turns.iter_mut().zip(pairs) {
+            turns.push(alternate(round, [(plain, Work::Connection), (with_ufw, Work::Connection)])?);
+        }
+    }
+    let row = |(turns, (plain, _)): (&Vec<[f64; 2]>, &(&Contender, &Contender))| {
+        let added = median(turns.iter().map(|[plain, with_ufw]| with_ufw - plain));
+        let dearer = turns.iter().filter(|[plain, with_ufw]| with_ufw > plain).count();
+        vec![plain.name.clone(), format!("{added:.1}"), format!("{dearer} of {}", turns.len())]
     };
-    table::print("cpu: added by ufw", &["", "CPU µs", "range"], &twins.map(row).collect::<Vec<_>>());
+    let rows: Vec<_> = turns.iter().zip(pairs).map(row).collect();
+    table::print("cpu: added by ufw to a connection", &["", "CPU µs", "turns that cost more"], &rows);
+
+    let haproxy = pairs[HAPROXY].1;
+    let row = |(_, with_ufw): &(&Contender, &Contender)| {
+        let turn =
+            |round| alternate(round, [(haproxy, Work::OtherConnection), (with_ufw, Work::OtherConnection)]);
+        let turns = (0..options.rounds * TURNS_PER_ROUND / 2).map(turn).collect::<Result<Vec<_>>>()?;
+        let ratio = median(turns.iter().map(|[without, with]| with / without));
+        anyhow::Ok(vec![with_ufw.name.clone(), format!("{ratio:.2}")])
+    };
+    let rows = pairs[HAPROXY + 1..].iter().map(row).collect::<Result<Vec<_>>>()?;
+    table::print("cpu: a connection to the host's own address", &["", "÷ without a member"], &rows);
+    Ok(())
+}
+
+/// Returns the microseconds of a unit in two turns of a second, whose order changes with each round.
+fn alternate(round: u16, turns: [(&Contender, Work); 2]) -> Result<[f64; 2]> {
+    let mut costs = [0.0; 2];
+    for at in [round % 2, 1 - round % 2].map(usize::from) {
+        let (contender, work) = turns[at];
+        costs[at] = 1e6 / contender.pair.run(work, Duration::from_secs(1))?;
+    }
+    Ok(costs)
 }
 
 /// Uses the kernel's statistics, so no other BPF program may be busy. They add two readings of the clock to each run.

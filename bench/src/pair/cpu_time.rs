@@ -75,8 +75,7 @@ impl Pair {
         site.ids().for_each(|id| steer(&site.host(id).netns, BALANCERS_CPU));
         let backends = site.world.backends.iter().map(|backend| &*backend.netns);
         backends.chain([&site.world.router, site.client()]).for_each(|host| steer(host, OTHERS_CPU));
-        site.client()
-            .sysctl(&[("net/ipv4/tcp_tw_reuse", "1"), ("net/ipv4/ip_local_port_range", "2000 65000")])
+        Ok(())
     }
 
     /// Does as much work as fits into `time`, which is whole seconds. `at_rest` is from [`cpu_at_rest`].
@@ -97,6 +96,7 @@ impl Pair {
     /// Does as much work as fits into `time`, and returns the number of units.
     pub fn run(&self, work: Work, time: Duration) -> Result<f64> {
         let client = self.site.client();
+        client.sysctl(&[("net/ipv4/tcp_tw_reuse", "1"), ("net/ipv4/ip_local_port_range", "2000 65000")])?;
         let mut target = self.site.vip(SERVICE_PORT);
         let (connections, lua) = match work {
             Work::Request(connections) => (connections, String::new()),

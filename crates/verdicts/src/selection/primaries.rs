@@ -62,9 +62,20 @@ impl Primaries {
 
 /// Returns the backends that `single_primary` keeps from taking new connections.
 ///
+/// The wait for a [`superseded`] primary ends with its first check that times out, instead of after `fall` of them.
+pub(crate) fn rivals(service: &ServiceSpec, health: &HealthTable, checks: &Checks) -> Vec<BackendId> {
+    let contested = contested(service, health, checks);
+    let mut silent = superseded(service, health, checks);
+    silent.retain(|id| checks.latest(service.key(), *id) == Some(Latest::Silent));
+    let has_successor = !silent.is_empty() && contested.len() - silent.len() == 1;
+    if has_successor && service.enforces_one_writer() { silent } else { contested }
+}
+
+/// Returns the backends whose claim to the role is in doubt.
+///
 /// Of several candidates, one that has replied to its latest check with a failure is being demoted. If several others remain,
 /// none is used: after a forced failover, the one that has passed for longer is the wrong one.
-pub(crate) fn rivals(service: &ServiceSpec, health: &HealthTable, checks: &Checks) -> Vec<BackendId> {
+fn contested(service: &ServiceSpec, health: &HealthTable, checks: &Checks) -> Vec<BackendId> {
     let key = service.key();
     let weights = health.selected(service).weights;
     let mut candidates = Vec::new();
@@ -88,14 +99,14 @@ pub(crate) fn rivals(service: &ServiceSpec, health: &HealthTable, checks: &Check
     if candidates.len() - demoted.len() > 1 { candidates } else { demoted }
 }
 
-/// Returns the [`rivals`] that a later promotion has overtaken. They lose their connections, whose writes a demotion would discard.
+/// Returns the [`contested`] backends that a later promotion has overtaken. They lose their connections, whose writes a demotion would discard.
 ///
 /// Of two servers that claim the role, the one that has denied it more recently was promoted later. An old primary that returns
 /// has denied nothing meanwhile, and so costs its successor no connection. This needs no vote, because a broken path cannot
 /// produce those answers.
 pub(crate) fn superseded(service: &ServiceSpec, health: &HealthTable, checks: &Checks) -> Vec<BackendId> {
     let results =
-        rivals(service, health, checks).into_iter().filter_map(|id| checks.own_result(service.key(), id));
+        contested(service, health, checks).into_iter().filter_map(|id| checks.own_result(service.key(), id));
     let results: Vec<BackendCheck> = results.collect();
     let passing = results.iter().filter(|check| check.latest() == Latest::Passed);
     let Some(promoted_after) = passing.filter_map(|check| check.last_denial_at).max() else {

@@ -88,6 +88,10 @@ fn of_two_primaries_the_one_that_was_promoted_earlier_loses_its_connections() {
     for (case, results, in_use, evicted) in [
         ("a forced failover", ".x .x .. ..", 'w', "x."),
         ("a promotion during a short cut", ".x -x -. ..", 'w', "x."),
+        ("the old primary hangs", ".x _x _. _. -. -.", '1', "x."),
+        ("its check has not timed out yet", ".x _x _. _.", 'w', "x."),
+        ("it hangs, and then passes again", ".x _x _. _. -. _. ..", 'w', "x."),
+        ("the later primary hangs", ".x .. .. .- ._", 'w', ".."),
         ("one pass promotes nobody", ".x .x ..", '0', ".x"),
         ("the promotion is undone", ".x .x .. .. .x", '0', ".x"),
         ("the old primary restarts", ".x rx rx rx r. r. .. ..", 'w', "x."),

@@ -2,6 +2,7 @@
 //!
 //! `bpf_fib_lookup` fails on such a host. `bpf_redirect_neigh` routes a packet as if the host had sent it, but must be
 //! given the interface, and checks no MTU. `CLIENT_ROUTES` therefore has both for each prefix in the host's routing tables.
+//! For IPv4 it also has the next hop, if there is only one, which saves the kernel's lookup.
 //! On every host it also has the addresses of the forwarder's interfaces, whose replies tc and XDP pass to the host.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -12,9 +13,13 @@ use std::time::{Duration, Instant};
 use aya::Ebpf;
 use ipnet::IpNet;
 use phalanx_forwarder::Plan;
-use phalanx_netlink::{Family, Link, Lookup, MAIN_TABLE, Netlink, Route, RouteKind, bridges_call_netfilter};
+use phalanx_netlink::{
+    Family, Link, Lookup, MAIN_TABLE, Netlink, NextHop, Route, RouteKind, bridges_call_netfilter,
+};
 
-use crate::abi::{ClientRoute, MAX_CLIENT_ROUTES, MAX_INTERFACE_MACS, Prefix, TO_HOST};
+use crate::abi::{
+    ANY_NEXT_HOP, ClientRoute, MAX_CLIENT_ROUTES, MAX_INTERFACE_MACS, ON_LINK, Prefix, TO_HOST,
+};
 use crate::map_syscalls::Map;
 use crate::mirror::HashMirror;
 use crate::{maps, prefixes};
@@ -25,13 +30,13 @@ const LOCAL_TABLE: u32 = 255;
 const RETRY: Duration = Duration::from_secs(600);
 
 /// The route of prefixes whose replies the daemon sends.
-const BY_DAEMON: ClientRoute = ClientRoute { interface: 0, mtu: 0 };
+const BY_DAEMON: ClientRoute = ClientRoute { interface: 0, mtu: 0, next_hop: ANY_NEXT_HOP };
 
 /// The same for prefixes that are unreachable, so that the daemon only drops their replies.
-const UNREACHABLE: ClientRoute = ClientRoute { interface: 0, mtu: 1 };
+const UNREACHABLE: ClientRoute = ClientRoute { mtu: 1, ..BY_DAEMON };
 
 /// The route of this host's own addresses.
-const LOCAL: ClientRoute = ClientRoute { interface: TO_HOST, mtu: u16::MAX as u32 };
+const LOCAL: ClientRoute = ClientRoute { interface: TO_HOST, mtu: u16::MAX as u32, ..BY_DAEMON };
 /// The most of those that get it.
 const MAX_OWN_ADDRESSES: usize = 64;
 
@@ -207,7 +212,8 @@ fn by_prefix(routes: &[Route], mtus: &HashMap<u32, u32>) -> BTreeMap<IpNet, Clie
         let egress = if route.kind == RouteKind::Unicast {
             let mut hops = route.hops.iter().filter_map(|hop| Some((hop.index, *mtus.get(&hop.index)?)));
             let Some((interface, mtu)) = hops.next() else { continue };
-            ClientRoute { interface, mtu: route.mtu.unwrap_or(mtu).min(mtu).min(u16::MAX.into()) }
+            let mtu = route.mtu.unwrap_or(mtu).min(mtu).min(u16::MAX.into());
+            ClientRoute { interface, mtu, next_hop: only_next_hop(route) }
         } else if route.table == LOCAL_TABLE || route.table == MAIN_TABLE && route.kind == RouteKind::Local {
             BY_DAEMON
         } else if route.table == MAIN_TABLE {
@@ -225,7 +231,8 @@ fn by_prefix(routes: &[Route], mtus: &HashMap<u32, u32>) -> BTreeMap<IpNet, Clie
         };
         let merge = |one: ClientRoute, other: ClientRoute| {
             if one.interface == other.interface {
-                ClientRoute { mtu: one.mtu.min(other.mtu), ..one }
+                let next_hop = if one.next_hop == other.next_hop { one.next_hop } else { ANY_NEXT_HOP };
+                ClientRoute { mtu: one.mtu.min(other.mtu), next_hop, ..one }
             } else {
                 BY_DAEMON
             }
@@ -235,10 +242,18 @@ fn by_prefix(routes: &[Route], mtus: &HashMap<u32, u32>) -> BTreeMap<IpNet, Clie
     tables.values().flat_map(HashMap::keys).map(|prefix| (*prefix, agreed(*prefix))).collect()
 }
 
+fn only_next_hop(route: &Route) -> u32 {
+    match (route.destination, &route.hops[..]) {
+        (IpAddr::V4(_), [NextHop { gateway: None, .. }]) => ON_LINK,
+        (IpAddr::V4(_), [NextHop { gateway: Some(IpAddr::V4(router)), .. }]) => {
+            u32::from_ne_bytes(router.octets())
+        }
+        _ => ANY_NEXT_HOP,
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use phalanx_netlink::NextHop;
-
     use super::*;
 
     fn route(prefix: &str, interfaces: &[u32]) -> Route {
@@ -254,13 +269,21 @@ mod tests {
     fn prefix_gets_the_interface_on_which_all_tables_agree() {
         // Interface 4 has no carrier.
         let mtus = HashMap::from([(2, 1500), (3, 9000)]);
-        let to = |interface, mtu| ClientRoute { interface, mtu };
+        let to = |interface, mtu| ClientRoute { interface, mtu, next_hop: ON_LINK };
+        let via = |router: &str| Route {
+            hops: vec![NextHop::via(2, router.parse().unwrap())],
+            ..route("10.1.0.0/16", &[])
+        };
+        let by = |next_hop, route| Some(ClientRoute { next_hop, ..route });
         let in_table = |table, route| Route { table, ..route };
         let net = "10.1.0.0/16";
         let cases = [
             ("a longer prefix", route(net, &[3]), Some(to(3, 9000))),
             ("the route's MTU", Route { mtu: Some(1400), ..route(net, &[3]) }, Some(to(3, 1400))),
-            ("ECMP with a dead link", route(net, &[4, 3]), Some(to(3, 9000))),
+            ("ECMP with a dead link", route(net, &[4, 3]), by(ANY_NEXT_HOP, to(3, 9000))),
+            ("a router", via("10.0.1.1"), by(u32::from_ne_bytes([10, 0, 1, 1]), to(2, 1500))),
+            ("a router with an IPv6 address", via("fe80::1"), by(ANY_NEXT_HOP, to(2, 1500))),
+            ("another table has another router", in_table(9, via("10.0.1.1")), by(ANY_NEXT_HOP, to(2, 1500))),
             ("only a dead link", route(net, &[4]), None),
             ("a blackhole", Route { kind: RouteKind::Blackhole, ..route(net, &[]) }, Some(UNREACHABLE)),
             (

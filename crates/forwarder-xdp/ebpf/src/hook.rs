@@ -83,8 +83,14 @@ pub(crate) trait Hook: EbpfContext + Sized {
     /// Returns true if the program can send to this next hop without the daemon.
     fn can_send(hop: &Hop) -> bool;
 
-    /// Returns the verdict that sends the frame on `interface`, which is that of a next hop or a cached route.
+    /// Returns the verdict that sends the frame on `interface`, which is that of a next hop.
     fn transmit(&self, interface: u32) -> u32;
+
+    /// The same for a cached route, which may leave the MAC address of its `next_hop` to the kernel.
+    #[inline(always)]
+    fn transmit_reply(&self, interface: u32, _next_hop: u32) -> u32 {
+        self.transmit(interface)
+    }
 
     #[inline(always)]
     fn frame(&self) -> PacketFrame<'_, Self> {

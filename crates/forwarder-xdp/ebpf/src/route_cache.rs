@@ -44,6 +44,7 @@ pub(crate) struct Route {
     macs: u64,
     /// The next four, and in the high half the [`Hop::interface`].
     interface: u64,
+    /// The MTU, and in the high half the [`Self::next_hop`].
     mtu: u64,
 }
 
@@ -73,6 +74,18 @@ impl Route {
     #[inline(always)]
     pub(crate) const fn mtu(self) -> u16 {
         self.mtu as u16
+    }
+
+    /// Returns this route with the IPv4 address whose MAC address the kernel fills in.
+    #[inline(always)]
+    pub(crate) const fn via(self, next_hop: u32) -> Self {
+        Self { mtu: self.mtu | (next_hop as u64) << 32, ..self }
+    }
+
+    /// That address, or [`crate::abi::ANY_NEXT_HOP`].
+    #[inline(always)]
+    pub(crate) const fn next_hop(self) -> u32 {
+        (self.mtu >> 32) as u32
     }
 
     /// The route's position in `NEXT_HOPS`.

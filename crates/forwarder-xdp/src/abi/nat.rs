@@ -63,4 +63,11 @@ pub struct ClientRoute {
     pub interface: u32,
     /// The largest IP packet, in bytes.
     pub mtu: u32,
+    /// An IPv4 router's address in network byte order, [`ON_LINK`], or [`ANY_NEXT_HOP`].
+    pub next_hop: u32,
 }
+
+/// A [`ClientRoute::next_hop`]: the kernel looks the route up for each packet.
+pub const ANY_NEXT_HOP: u32 = 0;
+/// A [`ClientRoute::next_hop`]: the client itself.
+pub const ON_LINK: u32 = u32::MAX;

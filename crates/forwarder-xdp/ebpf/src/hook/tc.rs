@@ -22,7 +22,7 @@ use phalanx_flow::nat::{Checksum, ChecksumChange};
 use phalanx_flow::packet::{Frame as _, Packet, Reader as _};
 
 use super::{Hook, Tunnel, field};
-use crate::abi::{BY_DAEMON, BY_KERNEL, Hop, LOOPBACK};
+use crate::abi::{ANY_NEXT_HOP, BY_DAEMON, BY_KERNEL, Hop, LOOPBACK};
 use crate::maps::{TC_STAGES, TC_TO_FIREWALL};
 use crate::packet_access::{AfterEthernet, ETHERNET, with_ethernet};
 
@@ -169,17 +169,30 @@ impl Hook for TcContext {
 
     #[inline(always)]
     fn transmit(&self, interface: u32) -> u32 {
+        // SAFETY: the helper takes no pointers.
+        unsafe { bpf_redirect(interface & !BY_DAEMON, 0) as u32 }
+    }
+
+    #[inline(always)]
+    fn transmit_reply(&self, interface: u32, next_hop: u32) -> u32 {
+        if interface & BY_KERNEL == 0 {
+            return self.transmit(interface);
+        }
         let index = interface & !(BY_DAEMON | BY_KERNEL);
-        // SAFETY: neither helper is given a pointer.
+        if next_hop == ANY_NEXT_HOP {
+            // SAFETY: the helper is given no pointer.
+            return unsafe { bpf_redirect_neigh(index, core::ptr::null_mut(), 0, 0) as u32 };
+        }
+        // A `struct bpf_redir_neigh`.
+        let mut neighbour = [AF_INET, next_hop, 0, 0, 0];
+        // SAFETY: the helper copies that many bytes.
         unsafe {
-            if interface & BY_KERNEL == 0 {
-                bpf_redirect(index, 0) as u32
-            } else {
-                bpf_redirect_neigh(index, core::ptr::null_mut(), 0, 0) as u32
-            }
+            bpf_redirect_neigh(index, neighbour.as_mut_ptr().cast(), size_of_val(&neighbour) as i32, 0) as u32
         }
     }
 }
+
+const AF_INET: u32 = 2;
 
 #[inline(always)]
 fn skb(ctx: &TcContext) -> *mut __sk_buff {

@@ -21,7 +21,7 @@ use super::send::{FORWARDING_OFF, NOT_FORWARDED, fib_lookup, is_translatable};
 use super::write_flow_record::store_fragment_ports;
 use super::{count, counters, drop, header, stats, tail_call, work};
 use crate::abi::{
-    BY_DAEMON, BY_KERNEL, CpuCounters, FRONT_REPLY_ENTRIES, HAS_NAT_REPLIES, Header, Hop, LOOPBACK,
+    BY_DAEMON, BY_KERNEL, CpuCounters, FRONT_REPLY_ENTRIES, HAS_NAT_REPLIES, Header, Hop, LOOPBACK, ON_LINK,
     ReplySource, TO_HOST, drops, exempt, front_reply_index, punt, stage,
 };
 use crate::backend_stats::REPLIES;
@@ -262,7 +262,9 @@ fn route_by_kernel(family: u8, client: &[u8; 16]) -> Option<Route> {
     let query = Query { protocol: family, ..Query::new(0, halves(&read(client)).into()) };
     let route = query.find(&CLIENT_ROUTES).filter(|route| route.interface != 0)?;
     let interface = route.interface | BY_KERNEL | BY_DAEMON;
-    Some(Route::new(&Hop { interface, mtu: route.mtu as u16, ..Hop::default() }))
+    let [.., a, b, c, d] = read(client);
+    let next_hop = if route.next_hop == ON_LINK { u32::from_ne_bytes([a, b, c, d]) } else { route.next_hop };
+    Some(Route::new(&Hop { interface, mtu: route.mtu as u16, ..Hop::default() }).via(next_hop))
 }
 
 /// Returns XDP's route to a client on this host. The kernel accepts the frame only with the receiving interface's MAC
@@ -296,7 +298,7 @@ fn send<H: Hook>(
     let frame = &mut ctx.frame();
     let mtu = ctx.mtu_for(packet, route.mtu());
     match nat::forward(frame, packet, Side::Source, vip, Checksum::Complete, mtu, &route.link()) {
-        Ok(()) => Some(transmit(ctx, header, plan, packet, vip, interface)),
+        Ok(()) => Some(transmit(ctx, header, plan, packet, vip, interface, route.next_hop())),
         Err(EncapError::NoRoom) => Some(drop::<H>(counters, drops::TRANSMIT)),
         Err(EncapError::TooBig { .. } | EncapError::TtlExpired) => None,
     }
@@ -311,6 +313,7 @@ pub(super) fn transmit<H: Hook>(
     packet: &Packet,
     vip: &Endpoint,
     interface: u32,
+    next_hop: u32,
 ) -> u32 {
     let (first, second) = halves(&vip.address);
     let rest = rest_of(u16::from_ne_bytes(vip.port), packet.key.protocol, packet.key.family);
@@ -318,7 +321,7 @@ pub(super) fn transmit<H: Hook>(
     if let Some(stats) = stats(header, plan, service, BackendIndex(REPLIES)) {
         stats.count_packet(ctx, packet);
     }
-    if interface & TO_HOST != 0 { H::PASS } else { ctx.transmit(interface) }
+    if interface & TO_HOST != 0 { H::PASS } else { ctx.transmit_reply(interface, next_hop) }
 }
 
 /// Returns the route's interface, if the program can transmit on it.

@@ -134,7 +134,7 @@ pub(super) fn send_to_client<H: Hook>(
     let interface = egress(ctx, route)?;
     let mtu = ctx.mtu_for(packet, route.mtu());
     match nat::forward_both(&mut ctx.frame(), packet, [vip, client], Checksum::Complete, mtu, &route.link()) {
-        Ok(()) => Some(transmit(ctx, header, plan, packet, vip, interface)),
+        Ok(()) => Some(transmit(ctx, header, plan, packet, vip, interface, route.next_hop())),
         Err(EncapError::NoRoom) => Some(drop::<H>(counters, drops::TRANSMIT)),
         Err(EncapError::TooBig { .. } | EncapError::TtlExpired) => None,
     }

@@ -259,7 +259,7 @@ fn chains(family: Family, rules: &DetourRules) -> Vec<Chain> {
 
 /// Returns for the frames that take the detour, and accepts all others.
 fn sender_selection(family: Family, rules: &DetourRules) -> Vec<Vec<Expression>> {
-    let mut selection = vec![vec![
+    let from_sender = vec![
         destination(family),
         is_in("served"),
         meta(libc::NFT_META_IIFTYPE),
@@ -267,7 +267,9 @@ fn sender_selection(family: Family, rules: &DetourRules) -> Vec<Vec<Expression>>
         payload(libc::NFT_PAYLOAD_LL_HEADER, SOURCE_MAC, 6),
         is_in("senders"),
         verdict(NF_ACCEPT),
-    ]];
+    ];
+    // Every first packet runs the selection up to three times, so it has no rule that cannot match.
+    let mut selection = Vec::from_iter((!rules.senders.is_empty()).then_some(from_sender));
     for entrance in &rules.entrances {
         for mac in &entrance.macs {
             let to_host = compare_mac(DESTINATION_MAC, NFT_CMP_EQ, *mac);
@@ -285,7 +287,9 @@ fn port_selection(family: Family, rules: &DetourRules) -> Vec<Vec<Expression>> {
         [("exempt_ports", &rules.exempt_ports, NF_ACCEPT), ("ports", &rules.ports, NFT_RETURN)]
     {
         let [protocol, port] = append_protocol_and_port(address_bytes(family));
-        selection.push(vec![destination(family), protocol, port, is_in(set), verdict(code)]);
+        if of_family(family, ports).any(|ports| ports.range.len() == 1) {
+            selection.push(vec![destination(family), protocol, port, is_in(set), verdict(code)]);
+        }
         for Ports { address, protocol, range } in
             of_family(family, ports).filter(|ports| ports.range.len() > 1)
         {

@@ -5,8 +5,13 @@ use std::collections::BTreeMap;
 use phalanx_admin::{ClusterProblem, DoctorCheck, DoctorReport, Finding, Outcome, Subject};
 use phalanx_flow::MemberId;
 
+use crate::checks::{bgp, clients, source_prefix};
+
 /// The most results with one outcome that a member lists for a check. It counts all of them.
 const MAX_LISTED: u32 = 100;
+
+/// The checks that a member leaves out if its configuration does not need them.
+const ONLY_IF_NEEDED: [&str; 3] = [bgp::NAME, clients::NAME, source_prefix::NAME];
 
 /// One member's results of one check.
 pub(crate) struct Findings {
@@ -87,8 +92,8 @@ pub(crate) fn void_failures(check: &mut DoctorCheck, remedy: &str) {
 /// Merges the members' results, each with its age in milliseconds. A member without results is missing.
 pub fn merge(results: BTreeMap<MemberId, Option<(u64, Vec<DoctorCheck>)>>) -> DoctorReport {
     let (mut members, mut missing, mut age_ms) = (Vec::new(), Vec::new(), 0);
-    // Each check has the number of members that ran it, because versions may differ in their checks.
-    let mut merged: Vec<(DoctorCheck, usize)> = Vec::new();
+    // Each check has the members that ran it, because versions may differ in their checks.
+    let mut merged: Vec<(DoctorCheck, Vec<u32>)> = Vec::new();
     for (id, result) in results {
         let Some((age, checks)) = result else {
             missing.push(id.0);
@@ -97,20 +102,25 @@ pub fn merge(results: BTreeMap<MemberId, Option<(u64, Vec<DoctorCheck>)>>) -> Do
         members.push(id.0);
         age_ms = age.max(age_ms);
         for check in checks {
-            if let Some((sum, runs)) = merged.iter_mut().find(|(sum, _)| sum.name == check.name) {
+            if let Some((sum, ran)) = merged.iter_mut().find(|(sum, _)| sum.name == check.name) {
                 sum.passed = sum.passed.saturating_add(check.passed);
                 sum.failed = sum.failed.saturating_add(check.failed);
                 sum.untested = sum.untested.saturating_add(check.untested);
                 sum.findings.extend(check.findings);
-                *runs += 1;
+                ran.push(id.0);
             } else {
-                merged.push((check, 1));
+                merged.push((check, vec![id.0]));
             }
         }
     }
-    let finish = |(mut check, runs): (DoctorCheck, usize)| {
-        let absent = (members.len() + missing.len()).saturating_sub(runs);
-        check.untested = check.untested.saturating_add(absent as u32);
+    let finish = |(mut check, ran): (DoctorCheck, Vec<u32>)| {
+        check.untested = check.untested.saturating_add(missing.len() as u32);
+        if !ONLY_IF_NEEDED.contains(&check.name.as_str()) {
+            for id in members.iter().filter(|id| !ran.contains(id)) {
+                check.untested = check.untested.saturating_add(1);
+                check.findings.push(not_in_version(*id));
+            }
+        }
         check.findings.sort_by(|a, b| key(a).cmp(&key(b)));
         check.findings.dedup_by(|later, first| {
             let is_equal = key(later) == key(first);
@@ -125,6 +135,17 @@ pub fn merge(results: BTreeMap<MemberId, Option<(u64, Vec<DoctorCheck>)>>) -> Do
     let checks: Vec<DoctorCheck> = merged.into_iter().map(finish).collect();
     let outcome = checks.iter().filter_map(DoctorCheck::outcome).min().unwrap_or(Outcome::Untested);
     DoctorReport { outcome, age_ms, members, missing, checks }
+}
+
+/// The result of a member whose version lacks a check.
+fn not_in_version(member: u32) -> Finding {
+    Finding {
+        outcome: Outcome::Untested,
+        seen_by: vec![member],
+        subject: Subject::default(),
+        detail: "this member runs a version that does not have this check".to_owned(),
+        remedy: Some("test again when all members run the same version".to_owned()),
+    }
 }
 
 const fn key(finding: &Finding) -> (Outcome, &Subject, &String) {
@@ -157,5 +178,17 @@ mod tests {
             assert_eq!((report.outcome, report.checks[0].untested), (Outcome::Untested, 1));
         }
         assert_eq!(merge([(MemberId(1), None)].into()).outcome, Outcome::Untested);
+    }
+
+    #[test]
+    fn check_that_a_member_leaves_out_is_untested_with_a_reason_or_not_needed() {
+        let without = (MemberId(2), Some((0, Vec::new())));
+        let report = merge([passes(1, 1), without.clone()].into());
+        assert_eq!(report.checks[0].findings[0], not_in_version(2));
+
+        let mut findings = Findings::new(MemberId(1), bgp::NAME, "");
+        findings.pass(Subject::default(), "established".to_owned());
+        let report = merge([(MemberId(1), Some((0, vec![findings.into_check()]))), without].into());
+        assert_eq!((report.outcome, report.checks[0].untested), (Outcome::Passed, 0));
     }
 }

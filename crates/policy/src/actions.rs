@@ -171,7 +171,7 @@ impl Actions<'_> {
                 }
             }
         }
-        done.done = sentences.join("; ");
+        done.done = joined(&targets, &sentences);
         // A host with backends in several services gets one sentence for all of them.
         if let (Some(host), [_, _, ..]) = (&order.host, &targets[..]) {
             let services = targets.len();
@@ -206,11 +206,27 @@ impl Actions<'_> {
                 }
             };
         }
+        if !takes_none(value) && targets.iter().any(|target| self.is_drained(target)) {
+            done.done += "; this ends its drain";
+        }
         if let Some(time) = lasts {
             done.done += &format!("; the override expires in {}", humantime::format_duration(time));
         }
         done.warnings = phalanx_config::first(done.warnings.into_iter());
         Ok((requests, done))
+    }
+
+    /// Returns true if a member, or one of the backends, is drained now.
+    fn is_drained(&self, target: &Target<'_>) -> bool {
+        match target {
+            Target::Backends(service, keys) => {
+                service.backends.iter().any(|backend| backend.drain && keys.contains(&backend.key()))
+            }
+            Target::Member(id) => {
+                let set = self.exchange.overrides().get(self.now, &Subject::Member(id.0));
+                set.is_some_and(|set| set.value == OverrideValue::Drain)
+            }
+        }
     }
 
     /// Refuses an override of one target, or returns the sentence that describes it and a warning.
@@ -533,6 +549,21 @@ impl Actions<'_> {
             FORCE_HINT,
         ))
     }
+}
+
+/// Joins the sentence of each target. Those that differ only in their service, as with a common name, become one.
+fn joined(targets: &[Target<'_>], sentences: &[String]) -> String {
+    let services = targets.iter().filter_map(|target| match target {
+        Target::Backends(service, _) => Some(service.name.clone()),
+        Target::Member(_) => None,
+    });
+    let services: Vec<String> = services.collect();
+    let all = format!("of services {} ", name_lookup::list(&services));
+    let about_all =
+        |(name, sentence): (&String, &String)| sentence.replacen(&format!("of service {name} "), &all, 1);
+    let mut combined: Vec<String> = services.iter().zip(sentences).map(about_all).collect();
+    combined.dedup();
+    if services.len() > 1 && combined.len() == 1 { combined.concat() } else { sentences.join("; ") }
 }
 
 /// Whether a backend or member with this override takes no new connections.

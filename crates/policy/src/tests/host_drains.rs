@@ -131,3 +131,34 @@ fn undrain_keeps_a_weight_or_names_it() {
         }
     }
 }
+
+#[test]
+fn weight_says_when_it_ends_a_drain() {
+    for (backends, weight, ends_drain) in [("d.", 50, true), ("..", 50, false), ("d.", 0, false)] {
+        for order in [first_backend(), first_host()] {
+            let order = Order { weight: Some(weight), ..order };
+            let (_, done) = Cluster::new(backends, ".").actions().prepare_weight(&order).unwrap();
+            assert_eq!(done.done.ends_with("; this ends its drain"), ends_drain, "{}", done.done);
+        }
+    }
+}
+
+#[test]
+fn drain_in_the_services_of_two_sites_is_one_sentence() {
+    let cluster = Cluster::new("..", ".");
+    let services = [("a", 81), ("b", 82)].map(|(site, port)| ServiceSpec {
+        name: format!("web-{site}"),
+        sites: vec![site.to_owned()],
+        ..cluster.service().clone().with_port(port)
+    });
+    let mut exchange = OverrideExchange::new(cluster.now, Overrides::default());
+    exchange.set_services(services.iter().map(|service| (service.key(), service.name.clone())));
+    let actions = Actions { services: &services, exchange: &exchange, ..cluster.actions() };
+    let order = Order { service: Some("web".to_owned()), ..first_backend() };
+    let (requests, done) = actions.prepare_drain(&order, Vec::new).unwrap();
+    assert_eq!(requests.len(), 2);
+    assert_eq!(
+        done.done,
+        "backend 10.0.2.21 of services web-a and web-b is draining: no member sends it new connections; existing ones continue"
+    );
+}

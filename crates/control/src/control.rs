@@ -765,6 +765,7 @@ impl Control {
 
     /// Drops the new flows of these services, until they get backends again. This needs no table, so it takes effect at once.
     pub fn withhold(&mut self, now: Instant, services: &[ServiceKey]) {
+        self.connection_log.handle_withheld(services);
         let listed =
             self.planner.services().enumerate().filter(|(_, service)| services.contains(&service.key()));
         for index in listed.map(|(index, _)| index).collect::<Vec<_>>() {

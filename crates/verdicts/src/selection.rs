@@ -35,6 +35,8 @@ pub struct Selection {
     pub by_site: Vec<Vec<Vec<RankedBackend>>>,
     /// For each service, whether it answers new flows with a refusal.
     pub refusing: Vec<bool>,
+    /// The services for which [`HealthTable::awaits_writer`] holds.
+    pub undecided_writers: Vec<ServiceKey>,
     /// The backends whose weight is still rising.
     pub slow_start: SlowStart,
     /// See [`HealthTable::awaits_first_results`].
@@ -97,6 +99,11 @@ impl Selection {
         Self {
             awaits_first_results: health.awaits_first_results(served),
             refusing: served.iter().map(|service| health.refuses(service.key())).collect(),
+            undecided_writers: served
+                .iter()
+                .filter(|one| health.awaits_writer(one))
+                .map(ServiceSpec::key)
+                .collect(),
             health: Arc::new(health),
             usable,
             by_site,
@@ -117,5 +124,6 @@ impl Selection {
         core.set_usable_by_site(now, &self.by_site);
         core.set_failed(now, failed);
         core.set_refusing(self.refusing.iter().copied());
+        core.set_undecided_writers(&self.undecided_writers);
     }
 }

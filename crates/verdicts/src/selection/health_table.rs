@@ -86,6 +86,12 @@ impl HealthTable {
         self.withheld.contains(&(service, backend))
     }
 
+    /// Returns true if the service has no backend for new flows only because the selected ones are withheld.
+    pub fn awaits_writer(&self, service: &ServiceSpec) -> bool {
+        let has_backend = |usable: Usable| usable.weights.iter().any(|weight| *weight > 0);
+        !self.withheld.is_empty() && has_backend(self.selected(service)) && !has_backend(self.usable(service))
+    }
+
     /// Returns true if a backend has stopped wavering without a change of its health, so that this table is outdated.
     pub(crate) fn has_settled(&self, checks: &Checks) -> bool {
         self.wavering.iter().any(|&(service, backend)| {

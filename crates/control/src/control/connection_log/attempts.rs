@@ -12,10 +12,10 @@ use super::generations::Generations;
 const LONGEST_ATTEMPT: Duration = Duration::from_secs(70);
 
 /// An attempt has failed if no SYN follows within this time. Its record may stay much longer, to hold its backend and source.
-const GIVEN_UP_AFTER: Duration = Duration::from_secs(10);
+pub(super) const GIVEN_UP_AFTER: Duration = Duration::from_secs(10);
 
 /// The most attempts in each of the two generations, in about 5 MB.
-const MAX_ATTEMPTS: usize = 1 << 15;
+pub(super) const MAX_ATTEMPTS: usize = 1 << 15;
 
 /// The latest attempt on each tuple whose handshake has not completed.
 #[derive(Debug, Default)]

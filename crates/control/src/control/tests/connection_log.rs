@@ -6,6 +6,7 @@ use super::source_nat::{CLIENT, SERVER, snat_service};
 use super::*;
 use crate::ConnectionEnd::{
     ClientReset, Closed, Evicted, Idle, Incomplete, NoBackend, Refused, ServerReset, Unanswered,
+    WriterUndecided,
 };
 use crate::control::source_nat::server_probes::MIN_AGE;
 
@@ -237,4 +238,43 @@ fn client_without_a_backend_gets_one_line_for_each_attempt() {
         let logged: Vec<_> = cluster.logged().iter().map(|one| (one.key, one.backend, one.end)).collect();
         assert_eq!(logged, vec![(key(0), None, NoBackend); if logs_connections { 2 } else { 0 }]);
     }
+}
+
+#[test]
+fn client_that_waits_for_a_writer_gets_one_line_with_the_time() {
+    // The client pauses for these seconds between its SYNs. The last SYN is accepted, or the client gives up after it.
+    for (pauses, is_accepted) in [(&[1, 2, 4][..], true), (&[1, 2], false), (&[1, 2, 4, 8, 16], false)] {
+        let mut cluster = logging(service());
+        for (control, _) in cluster.members.values_mut() {
+            control.withhold(cluster.now, &[service().key()]);
+        }
+        for pause in pauses {
+            assert_eq!(cluster.segment(1, key(0), SYN, CLIENT, 0).to_server, None);
+            assert_eq!(cluster.ends_within(*pause * SECOND), []);
+        }
+        for (control, _) in cluster.members.values_mut().filter(|_| is_accepted) {
+            let backend = RankedBackend { id: service().backends[0], weight: 1 };
+            control.set_usable(cluster.now, &[vec![backend]]);
+            control.set_undecided_writers(&[]);
+        }
+        assert_eq!(cluster.segment(1, key(0), SYN, CLIENT, 0).to_server.is_some(), is_accepted);
+        cluster.pass(if is_accepted { SECOND } else { 40 * SECOND });
+        let [line] = cluster.logged()[..] else { panic!("not one line for {pauses:?}") };
+        assert_eq!((line.end, line.backend), (WriterUndecided, None));
+        // A dropped SYN gets the time of the next tick, and timestamps are whole milliseconds.
+        let error = Duration::from_millis(line.duration_ms).abs_diff(pauses.iter().sum::<u32>() * SECOND);
+        assert!(error <= TICK + Duration::from_millis(1), "{line:?}");
+    }
+}
+
+#[test]
+fn service_whose_writer_is_decided_again_logs_a_lack_of_backends() {
+    let mut cluster = logging(service());
+    for (control, _) in cluster.members.values_mut() {
+        control.withhold(cluster.now, &[service().key()]);
+        control.set_undecided_writers(&[]);
+    }
+    cluster.pass(SECOND);
+    cluster.segment(1, key(0), SYN, CLIENT, 0);
+    assert_eq!(cluster.ends_within(SECOND), [NoBackend]);
 }

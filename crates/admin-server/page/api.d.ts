@@ -750,6 +750,8 @@ export interface UnhealthyBackend {
   reason: string | null;
   /** When the backend became unhealthy, in milliseconds since the Unix epoch. */
   down_since_ms: number | null;
+  /** True if the backend is unhealthy only because its server has another role, as in `/v1/services`. Otherwise absent. */
+  failure_expected?: boolean;
 }
 
 /** An override, and the backend or member that it applies to. */
@@ -1062,8 +1064,10 @@ export interface ConnectionStatus {
   state: ConnectionState;
   /** True if the state is `reset` because both ends have closed, which members see only with source NAT. */
   closed?: boolean;
-  /** The time since the reporting member last saw a packet of the connection, or was notified of one. */
+  /** The time since a packet of the connection last passed any member. */
   idle_ms: number;
+  /** The time since the connection's record was created. Absent if the connection has just ended, or only members of 0.9 have its record. */
+  age_ms?: number;
   /** The id of the owner, also while it is suspected. */
   owner: number;
   /** The id of the backup, or null if there is none. */

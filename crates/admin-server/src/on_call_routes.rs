@@ -44,8 +44,9 @@ pub(crate) async fn problems<S: AdminSource>(
     path = "/v1/events",
     params(
         ("since_ms" = Option<u64>, Query, description = "The earliest time, in milliseconds since the Unix epoch"),
+        ("until_ms" = Option<u64>, Query, description = "The latest time, in milliseconds since the Unix epoch"),
         ("kind" = Option<String>, Query, description = "A kind of event, or several separated by commas", example = "failover"),
-        ("service" = Option<String>, Query, description = "The name of the service that the events are about", example = "web"),
+        ("service" = Option<String>, Query, description = "The name of the service that the events are about, directly or through a backend's host", example = "web"),
         ("limit" = Option<u32>, Query, description = "List only this many of the latest events, from 1 to 2,000 (default 100)"),
     ),
     responses(
@@ -57,9 +58,10 @@ pub(crate) async fn events<S: AdminSource>(
     State(source): State<Arc<S>>,
     uri: Uri,
 ) -> Result<Json<Events>, ApiError> {
-    let given = Parameters::of(&uri, &["since_ms", "kind", "service", "limit"])?;
+    let given = Parameters::of(&uri, &["since_ms", "until_ms", "kind", "service", "limit"])?;
     let query = EventQuery {
         since_ms: given.parsed("since_ms", number(0..=u64::MAX))?.unwrap_or_default(),
+        until_ms: given.parsed("until_ms", number(0..=u64::MAX))?,
         kinds: given.parsed("kind", |text| text.split(',').map(str::parse).collect())?.unwrap_or_default(),
         service: given.get("service").map(str::to_owned),
         limit: given.parsed("limit", EventQuery::parse_limit)?.unwrap_or(EventQuery::DEFAULT_LIMIT),
@@ -122,6 +124,7 @@ mod tests {
         for (route, query) in [
             ("problems", "wait=yes"),
             ("events", "since_ms=yesterday"),
+            ("events", "until_ms=-1"),
             ("events", "kind=failover,crash"),
             ("events", "limit=0"),
             ("top", "ipv4_prefix=33"),

@@ -59,8 +59,12 @@ pub struct ConnectionStatus {
     /// True if the state is `reset` because both ends have closed, which members see only with source NAT.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub closed: bool,
-    /// The time since the reporting member last saw a packet of the connection, or was notified of one.
+    /// The time since a packet of the connection last passed any member.
     pub idle_ms: u64,
+    /// The time since the connection's record was created. Absent if the connection has just ended, or only members of 0.9
+    /// have its record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub age_ms: Option<u64>,
     /// The id of the owner, also while it is suspected.
     pub owner: u32,
     /// The id of the backup, or null if there is none.

@@ -1,5 +1,6 @@
 //! The query and the JSON types of `/v1/events`.
 
+use std::net::IpAddr;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -14,6 +15,8 @@ use crate::types::ChangeLevel;
 pub struct EventQuery {
     /// The earliest time, in milliseconds since the Unix epoch.
     pub since_ms: u64,
+    /// The latest time, in milliseconds since the Unix epoch. Members of 0.9 ignore it.
+    pub until_ms: Option<u64>,
     /// The accepted kinds. An empty list accepts all.
     pub kinds: Vec<EventKind>,
     /// The name of the service that the event is about.
@@ -130,11 +133,16 @@ impl EventQuery {
         limit.ok_or_else(|| format!("expected a number from 1 to {}", Self::MAX_LIMIT))
     }
 
-    /// Returns true if the event matches the filters.
-    pub fn accepts(&self, event: &Event) -> bool {
+    /// Returns true if the event matches the filters. `hosts` are the addresses of the service's backends, because one
+    /// event about a host stands for those of all its services.
+    pub fn accepts(&self, event: &Event, hosts: &[IpAddr]) -> bool {
+        let Subject { service, backend, .. } = &event.subject;
+        let host = backend.as_ref().filter(|_| service.is_none()).and_then(|host| host.parse().ok());
+        let is_about_service = self.service == *service || host.is_some_and(|host| hosts.contains(&host));
         event.at_ms >= self.since_ms
+            && self.until_ms.is_none_or(|until_ms| event.at_ms <= until_ms)
             && (self.kinds.is_empty() || self.kinds.contains(&event.kind))
-            && (self.service.is_none() || self.service == event.subject.service)
+            && (self.service.is_none() || is_about_service)
     }
 }
 

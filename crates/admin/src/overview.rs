@@ -169,6 +169,9 @@ pub struct UnhealthyBackend {
     pub reason: Option<String>,
     /// When the backend became unhealthy, in milliseconds since the Unix epoch.
     pub down_since_ms: Option<u64>,
+    /// True if the backend is unhealthy only because its server has another role, as in `/v1/services`. Otherwise absent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub failure_expected: bool,
 }
 
 /// An override, and the backend or member that it applies to.

@@ -18,13 +18,16 @@ const EXIT_PROBLEMS: u8 = 3;
 #[derive(Debug, clap::Args)]
 pub struct Events {
     /// List only the events of this last period, such as 12h, or since this UTC time, such as "2030-01-31 22:00:00".
-    #[arg(long, value_name = "TIME", value_parser = since)]
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
     since: Option<SystemTime>,
+    /// List only the events up to this long ago, such as 30m, or up to this UTC time, such as "2030-01-31 22:05:00".
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    until: Option<SystemTime>,
     /// List only these kinds, separated by commas: failover, leave, partition, member, backend, catalog, override, vip,
     /// problem, other.
     #[arg(long, value_delimiter = ',')]
     kind: Vec<EventKind>,
-    /// List only the events about this service and its backends.
+    /// List only the events about this service, its backends and their hosts.
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
     /// List only this many of the latest events, up to 2000.
@@ -53,7 +56,7 @@ pub struct Top {
     daemon: Daemon,
 }
 
-fn since(text: &str) -> Result<SystemTime, String> {
+fn parse_time(text: &str) -> Result<SystemTime, String> {
     let ago = |period: Duration| SystemTime::now().checked_sub(period).unwrap_or(SystemTime::UNIX_EPOCH);
     let time =
         humantime::parse_duration(text).map(ago).ok().or_else(|| humantime::parse_rfc3339_weak(text).ok());
@@ -68,12 +71,18 @@ pub(crate) async fn problems(daemon: &Daemon) -> anyhow::Result<ExitCode> {
 }
 
 pub(crate) async fn events(
-    Events { since, kind, service, limit, daemon }: &Events,
+    Events { since, until, kind, service, limit, daemon }: &Events,
 ) -> anyhow::Result<ExitCode> {
     let kinds: Vec<&str> = kind.iter().map(|kind| kind.as_str()).collect();
-    let since_ms = since.map(|time| millis(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()));
+    anyhow::ensure!(
+        since.zip(*until).is_none_or(|(since, until)| since <= until),
+        "--until is earlier than --since, so no event can match"
+    );
+    let unix_ms = |time: SystemTime| millis(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
     let request = Request::get("/v1/events").parameters([
-        ("since_ms", since_ms.map(|ms| ms.to_string())),
+        ("since_ms", since.map(|time| unix_ms(time).to_string())),
+        // The table shows whole seconds, so the last second counts in full.
+        ("until_ms", until.map(|time| (unix_ms(time) / 1000 * 1000 + 999).to_string())),
         ("kind", (!kinds.is_empty()).then(|| kinds.join(","))),
         ("service", service.clone()),
         ("limit", Some(limit.to_string())),

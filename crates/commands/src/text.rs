@@ -144,7 +144,10 @@ pub(crate) fn services(answer: &Services, names: &MemberNames) -> String {
             let _ = writeln!(out, "{}: {setting}", service.name);
         }
         for backend in &service.backends {
-            if backend.health == BackendHealth::Unhealthy {
+            if backend.failure_expected {
+                let reason = backend.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+                let _ = writeln!(out, "{} {}: lacks the role{reason}", service.name, backend.key());
+            } else if backend.health == BackendHealth::Unhealthy {
                 let down = down(backend.down_since_ms, backend.reason.as_deref(), now_ms());
                 let _ = writeln!(out, "{} {}: {down}", service.name, backend.key());
             }

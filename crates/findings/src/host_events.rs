@@ -1,7 +1,11 @@
 //! Combines the events of a host that is a backend of many services.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
+
+use phalanx_admin::Subject;
+use phalanx_forwarder::BackendKey;
 
 /// Up to this many backends of one host are reported one by one.
 pub const FEW_BACKENDS: usize = 3;
@@ -46,6 +50,42 @@ impl<K: Ord, T> Groups<K, T> {
     }
 }
 
+/// What has just happened to the override of a backend.
+#[derive(Clone, Debug)]
+pub struct OverrideChange {
+    /// The name of the backend's service.
+    pub service: String,
+    /// The backend.
+    pub backend: BackendKey,
+    /// The rest of a sentence that begins with the backend's name.
+    pub predicate: String,
+}
+
+/// Returns the subject and text of an event for each change. Equal changes of one host in more than [`FEW_BACKENDS`]
+/// services are one event.
+pub fn override_events(changes: &[OverrideChange]) -> Vec<(Subject, String)> {
+    let mut groups: BTreeMap<(IpAddr, &str), Vec<&OverrideChange>> = BTreeMap::new();
+    for change in changes {
+        groups.entry((change.backend.address, &change.predicate)).or_default().push(change);
+    }
+    let mut events = Vec::new();
+    for ((host, predicate), group) in groups {
+        let services: BTreeSet<&str> = group.iter().map(|change| change.service.as_str()).collect();
+        if services.len() > FEW_BACKENDS {
+            events.push((
+                Subject::host(host),
+                format!("host {host} in {} services{predicate}", services.len()),
+            ));
+            continue;
+        }
+        for OverrideChange { service, backend, .. } in group {
+            let text = format!("backend {backend} of service {service}{predicate}");
+            events.push((Subject::backend(service, *backend), text));
+        }
+    }
+    events
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -64,5 +104,28 @@ mod tests {
             ended.extend(groups.poll(now).into_iter().map(|(key, items)| (second, key, items.len())));
         }
         assert_eq!(ended, [(4, "burst", 3), (15, "steady", 16)]);
+    }
+
+    #[test]
+    fn equal_overrides_of_a_host_in_many_services_are_one_event() {
+        let changes = |count, host: u8, predicate: &str| -> Vec<OverrideChange> {
+            let backend = IpAddr::from([10, 0, 2, host]).into();
+            let change =
+                |n| OverrideChange { service: format!("app{n}"), backend, predicate: predicate.to_owned() };
+            (0..count).map(change).collect()
+        };
+        let all =
+            [changes(60, 21, ": drain"), changes(1, 21, ": weight 5"), changes(1, 22, ": drain")].concat();
+        let events = override_events(&all);
+        assert_eq!(
+            events.iter().map(|(_, text)| text).collect::<Vec<_>>(),
+            [
+                "host 10.0.2.21 in 60 services: drain",
+                "backend 10.0.2.21 of service app0: weight 5",
+                "backend 10.0.2.22 of service app0: drain"
+            ]
+        );
+        assert_eq!(events[0].0, Subject::host([10, 0, 2, 21].into()));
+        assert_eq!(override_events(&changes(FEW_BACKENDS, 21, ": drain")).len(), FEW_BACKENDS);
     }
 }

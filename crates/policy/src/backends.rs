@@ -2,6 +2,7 @@
 
 pub mod ejection;
 pub mod handshakes;
+pub mod health_events;
 pub mod missing_replies;
 pub mod pins;
 pub mod server_roles;

@@ -57,9 +57,11 @@ pub struct FailedBackend {
     pub label: String,
     /// It is drained too.
     pub is_drained: bool,
+    /// The service checks a role, and the server has answered that it lacks it.
+    pub denies_role: bool,
     /// Why its check fails.
     pub reason: String,
-    /// When it became unhealthy, in milliseconds since the epoch.
+    /// When it became unhealthy or last denied the role, in milliseconds since the epoch.
     pub since_ms: u64,
 }
 
@@ -185,6 +187,25 @@ fn unhealthy_backends(
         }
     }
     found.into_iter().map(Condition::with_changing_figures).collect()
+}
+
+/// Words the end of a backend's or a host's problem, if the checks still fail.
+pub fn excuse(failed: &[FailedBackend], ended: &Condition) -> Option<String> {
+    let Subject { service, backend, .. } = &ended.subject;
+    let backend: BackendKey =
+        backend.as_ref().filter(|_| ended.code == Code::BackendUnhealthy)?.parse().ok()?;
+    let (name, remaining) = match service {
+        Some(service) => {
+            let same = failed.iter().find(|one| one.backend == backend && one.service.1 == *service)?;
+            (format!("backend {} of service {service}", same.label), same)
+        }
+        None => {
+            let mut on_host = failed.iter().filter(|one| one.backend.address == backend.address);
+            (format!("host {backend}"), on_host.nth(FEW_BACKENDS)?)
+        }
+    };
+    let why = if remaining.is_drained { "it is drained" } else { "it need not have the role" };
+    Some(format!("{name} still fails its health checks, but that is no longer a problem, because {why}"))
 }
 
 /// Returns the hosts that have more than [`FEW_BACKENDS`].

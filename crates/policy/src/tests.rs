@@ -27,7 +27,7 @@ use crate::members::gossiped_weight::{WeightInputs, gossiped_weight};
 use crate::members::leave;
 use crate::members::lost_members::{Forgotten, LostMembers};
 use crate::sites::site_return::{SiteReturn, WAIT_LIMIT};
-use crate::status_problems::{FailedBackend, Snapshot, conditions};
+use crate::status_problems::{FailedBackend, Snapshot, conditions, excuse};
 
 mod host_drains;
 mod missing_replies;
@@ -672,12 +672,37 @@ fn dead_host_of_many_services_is_one_problem_with_a_count() {
     }
 }
 
+#[test]
+fn end_of_a_problem_has_an_excuse_while_its_backends_still_fail() {
+    let cluster = Cluster::new("...", ".");
+    let services = |count, is_drained| -> Vec<FailedBackend> {
+        let of_service = |number| FailedBackend { is_drained, ..failed(&cluster, &format!("app{number}")) };
+        (0..count).map(of_service).collect()
+    };
+    for (before, after, is_drained, expected) in [
+        (1, 0, false, None),
+        (1, 1, true, Some(("backend 10.0.2.21 of service app0 still fails", "it is drained"))),
+        (1, 1, false, Some(("backend 10.0.2.21 of service app0 still fails", "the role"))),
+        (5, 5, true, Some(("host 10.0.2.21 still fails", "it is drained"))),
+        (5, 1, true, None),
+    ] {
+        let ended =
+            conditions(cluster.now, Snapshot { failed: &services(before, false), ..cluster.snapshot() });
+        let text = excuse(&services(after, is_drained), &ended[0]);
+        assert_eq!(text.is_some(), expected.is_some(), "{before} {after}: {text:?}");
+        if let Some((text, (start, end))) = text.zip(expected) {
+            assert!(text.starts_with(start) && text.ends_with(end), "{text}");
+        }
+    }
+}
+
 fn failed(cluster: &Cluster, service: &str) -> FailedBackend {
     FailedBackend {
         service: (cluster.service().key(), service.to_owned()),
         backend: backend(0),
         label: backend(0).to_string(),
         is_drained: false,
+        denies_role: false,
         reason: "connection refused".to_owned(),
         since_ms: 0,
     }

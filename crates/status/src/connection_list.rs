@@ -24,11 +24,13 @@ use crate::lock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OnceCell, Semaphore};
 
+pub use self::flow_times::{Flow, FlowTimes};
 pub use self::scanner::{RowTable, Scanner};
 pub use self::top_clients::{Grouping, Tally, top_clients};
 use crate::member_reports::{Reports, Wording};
 use crate::service_directory::{ServiceDirectory, destination_of};
 
+mod flow_times;
 mod scanner;
 #[cfg(test)]
 mod tests;
@@ -233,11 +235,13 @@ impl Default for Lister {
 
 impl Lister {
     /// Lists the selected connections. `collect` asks the members, and is dropped unused if another request is doing so.
-    pub async fn list(
+    /// `ask_times` then returns each member's times of the listed flows.
+    pub async fn list<F: Future<Output = Vec<Vec<Option<FlowTimes>>>>>(
         &self,
         selection: &Selection,
         services: ServiceDirectory,
         collect: impl Future<Output = Reports<Share>>,
+        ask_times: impl FnOnce(Vec<Flow>) -> F,
     ) -> Connections {
         let (listing, limit) = (self.listing_of(selection), selection.limit);
         // If the client that runs the listing disconnects, a waiting one takes over.
@@ -245,11 +249,17 @@ impl Lister {
             let _permit = self.permits.acquire().await;
             let reports = collect.await;
             // Merging can take milliseconds, which would delay `/healthz`.
-            match tokio::task::spawn_blocking(move || merge(reports, limit, &services)).await {
-                Ok(connections) => connections,
+            let Ok(mut list) = tokio::task::spawn_blocking(move || merge(reports, limit, &services)).await
+            else {
                 // The runtime is shutting down, and will drop the caller.
-                Err(_) => std::future::pending().await,
+                return std::future::pending().await;
+            };
+            if !list.connections.is_empty() {
+                for times in ask_times(flow_times::flows(&list)).await {
+                    flow_times::apply(&mut list, times);
+                }
             }
+            list
         };
         listing.get_or_init(run).await.clone()
     }
@@ -291,6 +301,7 @@ fn merge(reports: Reports<Share>, limit: u32, services: &ServiceDirectory) -> Co
             state,
             closed: is_closed,
             idle_ms: idle_ms.into(),
+            age_ms: None,
             owner: owner.unwrap_or_default(),
             backup,
             second_backup,

@@ -1,11 +1,12 @@
 //! The events that a member has recorded, which `/v1/events` and `/v1/changes` serve.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::mem::{Discriminant, discriminant};
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use phalanx_admin::{Change, ChangeLevel, Event, EventKind, EventQuery, Subject};
+use phalanx_admin::{Change, ChangeLevel, Event, EventKind, EventQuery, MemberNames, Subject};
 use phalanx_forwarder::engine::wall_ms;
 
 use crate::{lock, named};
@@ -143,10 +144,10 @@ impl History {
         (log.latest, events.into_iter().map(|(_, event)| event.clone()).collect())
     }
 
-    /// Returns the latest events that match `query`, oldest first.
-    pub fn select(&self, query: &EventQuery) -> Vec<Event> {
+    /// Returns the latest events that match `query`, oldest first. `hosts` are those of its service's backends.
+    pub fn select(&self, query: &EventQuery, hosts: &[IpAddr]) -> Vec<Event> {
         let (_, mut events) = self.after(None);
-        events.retain(|event| query.accepts(event));
+        events.retain(|event| query.accepts(event, hosts));
         last(events, query.limit.min(EventQuery::MAX_LIMIT) as usize)
     }
 
@@ -172,15 +173,25 @@ impl Events {
 
 /// Combines the members' events, and returns the latest `limit`. An event that several recorded is listed once.
 pub fn merged(members: impl IntoIterator<Item = (u32, Vec<Event>)>, limit: u32) -> Vec<Event> {
-    let events =
-        members.into_iter().flat_map(|(id, events)| events.into_iter().map(move |event| (id, event)));
-    let mut events: Vec<(u32, Event)> = events.collect();
+    let mut events: Vec<(u32, Event)> = Vec::new();
+    // Each site's service with a common name selects the events of the hosts that they share.
+    let mut of_hosts = HashSet::new();
+    for (id, own) in members {
+        for event in own {
+            let is_of_host = event.subject.backend.is_some() && event.subject.service.is_none();
+            if !is_of_host || of_hosts.insert((id, event.at_ms, event.text.clone())) {
+                events.push((id, event));
+            }
+        }
+    }
+    let names = crate::names::all();
     events.sort_by_key(|(_, event)| event.at_ms);
     let mut list: Vec<Event> = Vec::new();
     for (id, mut event) in events {
         if event.text.contains(THIS_MEMBER) {
             event.text = event.text.replace(THIS_MEMBER, &format!("member {}", named(id)));
         }
+        event.text = with_names(&event.text, &names);
         let recent = list.partition_point(|known| known.at_ms + SAME_WITHIN_MS < event.at_ms);
         // A fault that begins after another member's has ended is a separate one, and so is its end.
         let is_opposite = |known: &Event| {
@@ -212,6 +223,22 @@ pub fn merged(members: impl IntoIterator<Item = (u32, Vec<Event>)>, limit: u32) 
         }
     }
     last(list, limit as usize)
+}
+
+/// Replaces each "member ID" by the member's name, which whoever recorded the text may not have known yet.
+fn with_names(text: &str, names: &MemberNames) -> String {
+    const WORD: &str = "member ";
+    let mut pieces = text.split(WORD);
+    let mut out = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        let word = piece.split(' ').next().unwrap_or_default().trim_end_matches([',', ';', ':', ')', '`']);
+        let id = word.parse().ok().or_else(|| word.parse().ok().map(Ipv4Addr::to_bits));
+        let name = id.filter(|id| names.get(*id).is_some()).map(|id| names.label(id));
+        out += WORD;
+        out += name.as_deref().unwrap_or(word);
+        out += &piece[word.len()..];
+    }
+    out
 }
 
 /// Whether the event is a problem of its member's own host, such as of an interface.

@@ -29,7 +29,8 @@ mod traffic_history;
 
 pub use cluster_totals::{ClusterTotals, Counts, FlowCounts, FlowGroup, Report, WireRates};
 pub use connection_list::{
-    Grouping, Lister, RowTable, Scanner, Selection, Share, Tally, connection_state, top_clients,
+    Flow, FlowTimes, Grouping, Lister, RowTable, Scanner, Selection, Share, Tally, connection_state,
+    top_clients,
 };
 pub use flow_index::FlowIndex;
 pub use history::History;

@@ -69,6 +69,7 @@ pub fn unhealthy_backends(services: &Services) -> Vec<UnhealthyBackend> {
         port: backend.port,
         reason: backend.reason.clone(),
         down_since_ms: backend.down_since_ms,
+        failure_expected: backend.failure_expected,
     });
     unhealthy.collect()
 }

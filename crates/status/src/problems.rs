@@ -17,12 +17,14 @@ use phalanx_admin::{ChangeLevel, ClusterProblem, Code, Event, EventKind, Problem
 use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
 
+use self::successors::{Successor, Successors};
 use crate::history::{History, event};
 use crate::impediments::{Impediment, Impediments, Observed};
 use crate::lock;
 
 mod list;
 mod pauses;
+mod successors;
 
 pub use list::{limited, merged};
 pub use pauses::Pause;
@@ -70,6 +72,8 @@ struct Tracked {
     absent_since: Option<Instant>,
     /// The condition as it was last logged. It is `None` until the condition becomes a problem.
     logged: Option<Arc<Condition>>,
+    /// The text of the event at its end, if the fault remains. See [`Reporter::report_with_excuses`].
+    excuse: Option<String>,
 }
 
 impl Problems {
@@ -164,6 +168,17 @@ impl Reporter {
     ///
     /// A condition continues the previous one with its code and subject. Among several, equal details go together.
     pub fn report(&self, now: Instant, conditions: impl IntoIterator<Item = Condition>) {
+        self.report_with_excuses(now, conditions, |_| None);
+    }
+
+    /// Like [`Self::report`]. For a condition that has ended although its fault remains, `excuse` returns the text of the
+    /// event, which otherwise calls the problem resolved.
+    pub fn report_with_excuses(
+        &self,
+        now: Instant,
+        conditions: impl IntoIterator<Item = Condition>,
+        excuse: impl Fn(&Condition) -> Option<String>,
+    ) {
         let conditions: Vec<Condition> = conditions.into_iter().collect();
         let mut tracked = lock(&self.detector.tracked);
         if conditions.is_empty() && tracked.is_empty() {
@@ -174,6 +189,9 @@ impl Reporter {
             observed.reasons.store(Arc::new(impeding.map(|one| one.detail.clone()).collect()));
         }
         follow(now, &mut tracked, conditions);
+        for one in tracked.iter_mut() {
+            one.excuse = one.absent_since.and_then(|_| excuse(&one.condition));
+        }
         self.detector.advance(now, &mut tracked, &self.history);
     }
 
@@ -202,7 +220,15 @@ impl Reporter {
 impl Tracked {
     fn new(now: Instant, condition: Arc<Condition>) -> Self {
         let severity = condition.severity_after(Duration::ZERO);
-        Self { condition, severity, since: now, since_ms: wall_ms(), absent_since: None, logged: None }
+        Self {
+            condition,
+            severity,
+            since: now,
+            since_ms: wall_ms(),
+            absent_since: None,
+            logged: None,
+            excuse: None,
+        }
     }
 
     /// A problem that is older than the pause has another cause.
@@ -238,10 +264,7 @@ fn follow(now: Instant, tracked: &mut Vec<Tracked>, conditions: Vec<Condition>) 
 impl Detector {
     /// Begins and ends problems by their delays, and publishes the result.
     fn advance(&self, now: Instant, tracked: &mut Vec<Tracked>, history: &History) {
-        let has_ended = |one: &mut Tracked| {
-            one.absent_since.is_some_and(|at| now.saturating_duration_since(at) >= one.condition.clear_after)
-        };
-        let mut ended: Vec<Tracked> = tracked.extract_if(.., has_ended).collect();
+        let mut ended = Vec::new();
         let pauses = self.pauses.load();
         let mut news = Vec::new();
         for one in tracked.iter_mut() {
@@ -265,15 +288,32 @@ impl Detector {
                 news.push((Arc::clone(&one.condition), severity));
             }
         }
+        ended.extend(remove_ended(now, tracked));
         // Whoever reads a line of the log must find the list up to date.
         self.raised.store(Arc::new(tracked.iter().filter(|one| one.logged.is_some()).cloned().collect()));
         for one in ended.iter().filter(|one| one.logged.is_some()) {
-            announce_end(&one.condition, history);
+            announce_end(one, history);
         }
         for (condition, severity) in news {
             announce(&condition, severity, history);
         }
     }
+}
+
+/// Removes the conditions that have been absent for their `clear_after`, and returns those that no other replaces.
+fn remove_ended(now: Instant, tracked: &mut Vec<Tracked>) -> Vec<Tracked> {
+    let is_over = |one: &Tracked| {
+        one.absent_since.is_some_and(|at| now.saturating_duration_since(at) >= one.condition.clear_after)
+    };
+    if !tracked.iter().any(is_over) {
+        return Vec::new();
+    }
+    let successors = Successors::among(tracked);
+    // A problem stays listed until its successor is.
+    let awaits_successor =
+        |one: &Tracked| one.logged.is_some() && successors.of(&one.condition) == Some(Successor::Pending);
+    let removed = tracked.extract_if(.., |one| is_over(one) && !awaits_successor(one));
+    removed.filter(|one| successors.of(&one.condition).is_none()).collect()
 }
 
 fn announce(condition: &Condition, severity: ProblemSeverity, history: &History) {
@@ -285,7 +325,7 @@ fn announce(condition: &Condition, severity: ProblemSeverity, history: &History)
     history.record(Event { severity: Some(severity), ..event_of(condition, level, &condition.detail) });
 }
 
-fn announce_end(condition: &Condition, history: &History) {
+fn announce_end(Tracked { condition, excuse, .. }: &Tracked, history: &History) {
     let problem = condition.summary;
     let code = condition.code.name();
     let subject = condition.subject.describe(&crate::names::all());
@@ -294,7 +334,8 @@ fn announce_end(condition: &Condition, history: &History) {
     if let Some(log) = &condition.log_end {
         log();
     }
-    history.record(event_of(condition, ChangeLevel::Info, &format!("resolved: {problem} ({subject})")));
+    let text = excuse.clone().unwrap_or_else(|| format!("resolved: {problem} ({subject})"));
+    history.record(event_of(condition, ChangeLevel::Info, &text));
 }
 
 fn event_of(condition: &Condition, level: ChangeLevel, text: &str) -> Event {

@@ -1,6 +1,7 @@
 //! `phalanx connections` against real members. Needs root.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use phalanx_integration::{Connection, MANY, Site, until};
 use serde_json::Value;
@@ -70,6 +71,31 @@ fn each_connection_is_listed_once() {
         let all = list(&site, 2, &format!("--state established --limit {}", expected.len()));
         listed(&all) == expected && all["matched"] == expected.len() && all["coverage"]["complete"] == true
     });
+}
+
+#[test]
+fn busy_connection_is_not_idle_whichever_member_its_packets_pass() {
+    const AGE: Duration = Duration::from_secs(6);
+    let mut site = Site::builder(3).start();
+    let mut open = site.open_many();
+    let opened = Instant::now();
+    // Member 1 is the owner of some connections, the backup of others, and caches the rest.
+    site.route(&[1]);
+    let mut last_round = opened;
+    while opened.elapsed() < AGE {
+        std::thread::sleep(Duration::from_millis(200));
+        last_round = Instant::now();
+        open.iter_mut().for_each(Connection::assert_works);
+    }
+    let all = list(&site, 2, "--limit 1000");
+    let longest_silence = last_round.elapsed() + Duration::from_secs(1);
+    let connections = all["connections"].as_array().expect("a list");
+    assert!(connections.len() == MANY && connections.iter().any(|one| one["backup"] == 1), "{all}");
+    for one in connections {
+        let [idle, age] =
+            ["idle_ms", "age_ms"].map(|field| Duration::from_millis(one[field].as_u64().expect(field)));
+        assert!(idle <= longest_silence && age >= AGE, "{one}");
+    }
 }
 
 #[test]

@@ -63,6 +63,11 @@ fn crash_is_one_problem_and_its_summary_survives_a_restart_of_all_members() {
     site.restart_all();
     until("the summary is still there", || failovers(&site) == before);
     assert_eq!(json_of(&site, &["events", "--kind", "failover", "--since", "1ms"])["events"], json!([]));
+    let up_to = |time| json_of(&site, &["events", "--kind", "failover", "--until", time])["events"].clone();
+    assert_eq!([up_to("1ms"), up_to("1h")], [before, json!([])]);
+    assert!(
+        site.run_refused(1, &["events", "--since", "1h", "--until", "2h"]).contains("earlier than --since")
+    );
 }
 
 #[test]

@@ -22,6 +22,7 @@ pub(crate) fn connections(answer: &Connections, names: &MemberNames) -> String {
         "backup",
         "owner-name",
         "backup-name",
+        "age",
     ];
     let mut rows = vec![head.map(str::to_owned).to_vec()];
     rows.extend(answer.connections.iter().map(|connection| row(connection, names)));
@@ -62,13 +63,18 @@ fn row(connection: &ConnectionStatus, names: &MemberNames) -> Vec<String> {
         SocketAddr::new(service.address, service.port).to_string(),
         connection.backend.key().to_string(),
         state.to_owned(),
-        // Without spaces in a cell, `awk` and `sort` can split the line.
-        rough_duration(connection.idle_ms).replace(' ', ""),
+        time(connection.idle_ms),
         connection.owner.to_string(),
         dash(&backups.join(",")),
         dash(names.get(connection.owner).unwrap_or_default()),
         dash(&backup_names.join(",")),
+        connection.age_ms.map_or_else(|| "-".to_owned(), time),
     ]
+}
+
+/// Formats a duration without spaces, so that `awk` and `sort` can split the line.
+fn time(ms: u64) -> String {
+    rough_duration(ms).replace(' ', "")
 }
 
 #[cfg(test)]
@@ -82,12 +88,13 @@ mod tests {
         let mut answer = phalanx_testkit::admin::connections();
         assert_eq!(
             connections(&answer),
-            "protocol  client             service  address       backend    state        idle  owner  backup  owner-name  backup-name\n\
-             tcp       198.51.100.7:1234  web      192.0.2.1:80  10.0.2.21  established  1m5s  1      2,3     lb1         lb2,-\n\
+            "protocol  client             service  address       backend    state        idle  owner  backup  owner-name  backup-name  age\n\
+             tcp       198.51.100.7:1234  web      192.0.2.1:80  10.0.2.21  established  1m5s  1      2,3     lb1         lb2,-        3m\n\
              1 of 86 connections; use filters or --limit to see others\n"
         );
         answer.matched = 1;
-        assert!(connections(&answer).ends_with("lb2,-\n1 connection\n"));
+        answer.connections[0].age_ms = None;
+        assert!(connections(&answer).ends_with("lb2,-        -\n1 connection\n"));
         answer.connections[0].state = phalanx_admin::ConnectionState::Reset;
         assert!(connections(&answer).contains("  reset  "));
         answer.connections[0].closed = true;

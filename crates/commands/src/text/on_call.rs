@@ -68,7 +68,7 @@ pub(crate) fn events(list: &Events, names: &MemberNames, limit: usize) -> String
     if list.events.len() >= limit {
         let _ = writeln!(
             out,
-            "these are the latest {limit}; use --kind, --service or --limit to see earlier ones"
+            "these are the latest {limit}; use --until, --kind, --service or --limit to see earlier ones"
         );
     }
     if !list.missing.is_empty() {

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use phalanx_admin::{
     BgpPeering, ClusterProblem, Code, InterfaceHook, MemberNames, OverrideStatus, Overview, Reload,
-    ReloadTrigger, Takeover, TakeoverState, VipStatus,
+    ReloadTrigger, Takeover, TakeoverState, UnhealthyBackend, VipStatus,
 };
 use phalanx_config::counted;
 
@@ -104,11 +104,12 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
             overview.sources.iter().map(|one| format!("{}: {}", one.backend, one.sources)).collect();
         let _ = write!(out, "sources in use, by backend:\n{}", indented(&lines));
     }
-    let unhealthy = overview.unhealthy.iter().map(|backend| {
+    let unhealthy = overview.unhealthy.iter().filter(|backend| !backend.failure_expected).map(|backend| {
         let down = down(backend.down_since_ms, backend.reason.as_deref(), now_ms);
         format!("{} {}: {down}", backend.service, backend.key())
     });
     out += &list("unhealthy backends", unhealthy.collect());
+    out += &roles(&overview.unhealthy);
     let overrides = group_by_host(&overview.overrides);
     let overrides = overrides.iter().map(|group| override_line(group, now_ms, &names));
     let sites = overview.drained_sites.iter();
@@ -159,6 +160,19 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
         out += &list("warnings", warnings);
     }
     out
+}
+
+/// Lists the backends that fail their checks only because of their role, with one line for each service.
+fn roles(unhealthy: &[UnhealthyBackend]) -> String {
+    let mut by_service: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for backend in unhealthy.iter().filter(|backend| backend.failure_expected) {
+        by_service.entry(&backend.service).or_default().push(backend.key().to_string());
+    }
+    if by_service.is_empty() {
+        return String::new();
+    }
+    let lines = by_service.iter().map(|(service, backends)| format!("{service}: {}", backends.join(", ")));
+    format!("backends that lack their service's role, as expected:\n{}", indented(&lines.collect::<Vec<_>>()))
 }
 
 /// Groups the overrides that one command has set for a host in all its services.
@@ -469,5 +483,21 @@ last reload: REFUSED 1m ago (SIGHUP or ConfigMap)
         assert!(text.contains("sources in use, by backend:\n  10.0.2.21:80: 300 of 69000\n"), "{text}");
         let counters = "NAT replies translated by this member: 7\npackets dropped by this member: 12 source_not_allowed\n";
         assert!(text.contains(counters) && text.contains("192.0.2.1 (gateway)  member lb1"), "{text}");
+    }
+
+    #[tokio::test]
+    async fn backend_that_lacks_a_role_is_not_listed_as_unhealthy() {
+        let mut overview = Arc::new(Fake { ready: true }).overview(Freshness::Recent).await;
+        assert!(!status(&overview).contains("role"));
+        let replicas = [22, 23].map(|host| UnhealthyBackend {
+            service: "db".to_owned(),
+            address: [10, 0, 2, host].into(),
+            failure_expected: true,
+            ..overview.unhealthy[0].clone()
+        });
+        overview.unhealthy.extend(replicas);
+        let text = status(&overview);
+        assert!(text.contains("\nunhealthy backends: 1\n  web 10.0.2.21: down"), "{text}");
+        assert!(text.contains("role, as expected:\n  db: 10.0.2.22, 10.0.2.23\noverrides"), "{text}");
     }
 }

@@ -180,6 +180,7 @@ const fn health(backend: &BackendStatus) -> &'static str {
         BackendHealth::Unchecked if backend.awaits_check || backend.health_unknown => "unknown",
         BackendHealth::Unchecked => "-",
         BackendHealth::Healthy => "healthy",
+        BackendHealth::Unhealthy if backend.failure_expected => "lacks-role",
         BackendHealth::Unhealthy => "UNHEALTHY",
     }
 }
@@ -232,5 +233,7 @@ web      tcp 192.0.2.1:80 at a  ipip    file    10.0.2.21 (spare for b)  100    
          tcp 192.0.2.2:80 at b
 ";
         assert_eq!(table(&answer), expected);
+        answer.services[1].backends[0].failure_expected = true;
+        assert!(table(&answer).contains("healthy for a, lacks-role for b"));
     }
 }

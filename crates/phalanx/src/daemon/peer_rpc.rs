@@ -140,6 +140,8 @@ requests! {
     Firewall() -> super::firewall_tests::FirewallReport;
     /// Asks whether the receiver's firewall admits each of these clients. Since 0.10.
     FirewallAdmits(Vec<super::status::firewalls::Trial>) -> Option<Vec<bool>>;
+    /// Asks for the idle time and the age of the receiver's record of each of these flows. Since 0.10.
+    FlowTimes(Vec<phalanx_status::Flow>) -> Vec<Option<phalanx_status::FlowTimes>>;
 }
 
 /// Decodes a request as [`Incoming::decode`] does, and encodes it again. Only the fuzzer `peer_request` calls this.

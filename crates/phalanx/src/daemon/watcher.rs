@@ -10,7 +10,7 @@ use phalanx_services::CatalogHandle;
 use phalanx_status::Reporter;
 use phalanx_verdicts::{BackendCheck, HealthStatusHandle};
 
-use super::policy::status_problems::{FailedBackend, HealthSource, Snapshot, conditions};
+use super::policy::status_problems::{FailedBackend, HealthSource, Snapshot, conditions, excuse};
 use super::reloader::Reloader;
 use super::state_snapshot::{DaemonState, Status};
 use super::status::Incidents;
@@ -60,7 +60,7 @@ impl Watcher {
             failed: &failed,
         };
         let now = Instant::now();
-        reporter.report(now, conditions(now, snapshot));
+        reporter.report_with_excuses(now, conditions(now, snapshot), |ended| excuse(&failed, ended));
         self.shared.problems.handle_timeout(now);
         failed
     }
@@ -95,15 +95,22 @@ fn failed_backends(
                 continue;
             }
             let since = check.and_then(|check| check.down_since?.duration_since(SystemTime::UNIX_EPOCH).ok());
+            let down_since_ms = since.map_or_else(wall_ms, |time| time.as_millis() as u64);
+            // A server that denies a role works, so its failure began after the last denial.
+            let role_check = check.filter(|_| service.role.is_some());
+            let denied_at = role_check.and_then(|check| check.last_denial_at);
+            let denied_ms =
+                denied_at.map_or(0, |at| wall_ms().saturating_sub(at.elapsed().as_millis() as u64));
             failed.push(FailedBackend {
                 service: (key, service.name.clone()),
                 backend: backend.key(),
                 label: backend.label(),
                 is_drained: backend.effective_weight() == 0,
+                denies_role: role_check.is_some_and(BackendCheck::is_denied),
                 reason: check
                     .and_then(|check| check.reason())
                     .unwrap_or_else(|| "no check has passed yet".to_owned()),
-                since_ms: since.map_or_else(wall_ms, |time| time.as_millis() as u64),
+                since_ms: down_since_ms.max(denied_ms),
             });
         }
     }

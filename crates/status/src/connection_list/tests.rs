@@ -79,7 +79,11 @@ async fn reports(selection: &Selection, absent: &[u32]) -> Reports<Share> {
 
 async fn list(query: ConnectionQuery, absent: &[u32]) -> Connections {
     let selection = select(query);
-    Lister::default().list(&selection, names(), reports(&selection, absent)).await
+    Lister::default().list(&selection, names(), reports(&selection, absent), no_times).await
+}
+
+async fn no_times(_: Vec<Flow>) -> Vec<Vec<Option<FlowTimes>>> {
+    Vec::new()
 }
 
 /// The numbers of the listed connections.
@@ -170,10 +174,23 @@ async fn only_concurrent_equal_requests_share_a_listing() {
             collected.fetch_add(1, Ordering::Relaxed);
             reports(&selection, &[]).await
         };
-        lister.list(&selection, names(), collect).await.connections.len()
+        lister.list(&selection, names(), collect, no_times).await.connections.len()
     };
     assert_eq!(tokio::join!(list(5), list(6), list(5)), (5, 6, 5));
     assert_eq!(collected.load(Ordering::Relaxed), 2);
     list(5).await;
     assert_eq!(collected.load(Ordering::Relaxed), 3);
+}
+
+#[tokio::test]
+async fn connection_has_the_least_idle_time_and_age_of_any_member() {
+    let selection = select(ConnectionQuery { client: "198.51.100.40/30".parse().ok(), limit: 3, ..all() });
+    let times = |idle_ms, age_ms| Some(FlowTimes { idle_ms, age_ms });
+    let ask_times = |flows: Vec<Flow>| async move {
+        assert_eq!(flows[1], ("198.51.100.41:1234".parse().unwrap(), "192.0.2.1:81".parse().unwrap(), 6));
+        vec![vec![times(40, 900), times(41, 800), None], vec![times(2, 900), times(5000, 7000), None]]
+    };
+    let list = Lister::default().list(&selection, names(), reports(&selection, &[]), ask_times).await;
+    let found: Vec<_> = list.connections.iter().map(|one| (one.idle_ms, one.age_ms)).collect();
+    assert_eq!(found, [(2, Some(900)), (41, Some(800)), (42, None)]);
 }

@@ -6,7 +6,7 @@ fn at(at_ms: u64, kind: EventKind, text: &str) -> Event {
 
 fn texts(history: &History, kind: EventKind) -> Vec<String> {
     let query = EventQuery { kinds: vec![kind], limit: EventQuery::MAX_LIMIT, ..EventQuery::default() };
-    history.select(&query).into_iter().map(|event| event.text).collect()
+    history.select(&query, &[]).into_iter().map(|event| event.text).collect()
 }
 
 #[test]
@@ -92,4 +92,44 @@ fn separate_faults_of_two_members_are_not_one_outage() {
         ["member 901 is leaving [901]", "member 902 is leaving [902]"]
     );
     assert_eq!(on_both(EventKind::Problem, "eth0 is down"), ["eth0 is down [901]", "eth0 is down [902]"]);
+}
+
+#[test]
+fn query_selects_a_period_and_the_hosts_of_its_service() {
+    let [own, other] = [21, 22].map(|last| IpAddr::from([10, 0, 2, last]));
+    let history = History::default();
+    let start_ms = wall_ms();
+    for (after_ms, text, subject) in [
+        (0, "web", Subject::backend("web", own.into())),
+        (1, "api", Subject::backend("api", own.into())),
+        (2, "own host", Subject::host(own)),
+        (3, "other host", Subject::host(other)),
+    ] {
+        let event = event(EventKind::Override, ChangeLevel::Info, text);
+        history.record(Event { at_ms: start_ms + after_ms, subject, ..event });
+    }
+    let all = EventQuery { limit: 10, ..EventQuery::default() };
+    for (query, expected) in [
+        (EventQuery { service: Some("web".to_owned()), ..all.clone() }, &["web", "own host"][..]),
+        (EventQuery { until_ms: Some(start_ms + 1), ..all.clone() }, &["web", "api"]),
+        (EventQuery { until_ms: Some(start_ms + 2), limit: 1, ..all }, &["own host"]),
+    ] {
+        let texts: Vec<String> = history.select(&query, &[own]).into_iter().map(|event| event.text).collect();
+        assert_eq!(texts, expected, "{query:?}");
+    }
+    let of_host = history.after(None).1.split_off(3);
+    assert_eq!(merged([(1, of_host.clone()), (1, of_host)], 10).len(), 1);
+}
+
+#[test]
+fn member_that_was_recorded_by_its_number_is_listed_by_its_name() {
+    let names = [(2, "lb2"), (Ipv4Addr::new(10, 0, 1, 13).to_bits(), "lb3")].into_iter().collect();
+    for (recorded, listed) in [
+        ("member 2 (10.0.1.12) is up", "member lb2 (10.0.1.12) is up"),
+        ("added by alice on member 10.0.1.13: one backend", "added by alice on member lb3: one backend"),
+        ("member 2, member 20 and member 2", "member lb2, member 20 and member lb2"),
+        ("no member has it, nor member ", "no member has it, nor member "),
+    ] {
+        assert_eq!(with_names(recorded, &names), listed);
+    }
 }

@@ -182,3 +182,47 @@ fn impediment_ignores_the_delays_and_pauses_of_its_problem() {
     reporter.report(now, []);
     assert_eq!(impediments.reasons(), [""; 0]);
 }
+
+/// The condition about the host for the name `host`, and otherwise about its backend in the service with this name.
+fn unhealthy(name: &str) -> Condition {
+    let backend: phalanx_forwarder::BackendKey = "10.0.2.21:8080".parse().unwrap();
+    let subject =
+        if name == "host" { Subject::host(backend.address) } else { Subject::backend(name, backend) };
+    condition!((Code::BackendUnhealthy, subject), Severity::Warning, "down", name).raise_after(2 * SECOND)
+}
+
+#[test]
+fn problems_of_a_host_and_of_its_backends_replace_each_other_without_an_end() {
+    const HOST_IS_UP: &str = "resolved: down (backend 10.0.2.21)";
+    const WEB_IS_UP: &str = "resolved: down (backend 10.0.2.21:8080 of service web)";
+    // Each word is the report of one second.
+    for (reported, listed, expected) in [
+        ("web web web host host host -", "- - web web web host -", &["web", "host", HOST_IS_UP][..]),
+        ("host host host web web web -", "- - host host host web -", &["host", "web", WEB_IS_UP]),
+        ("host host host web -", "- - host host -", &["host", HOST_IS_UP]),
+        ("web web web host web", "- - web web web", &["web"]),
+        ("web web web api -", "- - web - -", &["web", WEB_IS_UP]),
+    ] {
+        let problems = Problems::default();
+        let reporter = problems.reporter();
+        let start = Instant::now();
+        let mut lists = Vec::new();
+        for (second, name) in (0..).zip(reported.split(' ')) {
+            reporter.report(start + second * SECOND, (name != "-").then(|| unhealthy(name)));
+            let details = problems.of(Severity::Warning);
+            lists.push(if details.is_empty() { "-".to_owned() } else { details.join("+") });
+        }
+        assert_eq!(lists.join(" "), listed, "{reported}");
+        assert_eq!(events(&problems), expected, "{reported}");
+    }
+}
+
+#[test]
+fn problem_whose_fault_remains_is_not_called_resolved() {
+    let problems = Problems::default();
+    let reporter = problems.reporter();
+    let excuse = |ended: &Condition| Some(format!("{} is drained", ended.detail));
+    reporter.report_with_excuses(Instant::now(), [unhealthy("web").at_once()], excuse);
+    reporter.report_with_excuses(Instant::now(), [], excuse);
+    assert_eq!(events(&problems), ["web", "web is drained"]);
+}

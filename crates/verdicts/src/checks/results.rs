@@ -134,7 +134,7 @@ pub struct BackendCheck {
     /// The latest check failed without a reply from the backend.
     pub is_silent: bool,
     /// The start of the last check that the backend has denied, if any.
-    pub(crate) last_denial_at: Option<Instant>,
+    pub last_denial_at: Option<Instant>,
     /// The start of the last check to which the backend replied in any way.
     pub last_reply_at: Option<Instant>,
     /// When the backend became unhealthy. `None` in the other states.
@@ -190,6 +190,11 @@ impl BackendCheck {
         } else {
             self.last_denial_at.filter(|at| self.last_failure_at == Some(*at))
         }
+    }
+
+    /// Returns true if the server has [denied](Outcome::Denied) the latest check.
+    pub fn is_denied(&self) -> bool {
+        self.failing_since.is_some() && self.answered_at().is_some()
     }
 
     /// Returns true if the latest check got a reply or a refusal, which failed it.

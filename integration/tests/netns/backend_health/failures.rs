@@ -3,7 +3,7 @@
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use phalanx_integration::{FLOWS, SOON, Site, answers, udp_answers, until};
 use phalanx_lab::fault_injection::{LinkFault, v4_addresses};
@@ -273,6 +273,47 @@ fn second_primary_is_reported_and_by_default_gets_no_connection() {
     until_health(&site, ["unhealthy", "healthy"]);
     assert_eq!(answers(&site.connect(PORT)), [Some(1); FLOWS]);
     until("the problem has ended", || !is_reported(&site));
+}
+
+#[test]
+fn switchover_is_a_change_of_roles_and_its_wait_is_in_the_connection_log() {
+    let mut site = site(2, false);
+    let text = services(&site, "primary_only = true\nlog_connections = true", "", QUICK);
+    site.start(&text);
+    until_health(&site, ["healthy", "unhealthy"]);
+    let status = site.run_ok(1, &["status"]);
+    assert!(status.contains("unhealthy backends: none\nbackends that lack their service's role"), "{status}");
+
+    set_primary(&site, 1, true);
+    until("connections wait", || (0..8).all(|_| waits(&site)));
+    let (client, waited) = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            std::thread::sleep(Duration::from_millis(1500));
+            set_primary(&site, 0, false);
+        });
+        let began = Instant::now();
+        (site.world.client.connect(site.vip(PORT), SOON).expect("a connection"), began.elapsed())
+    });
+    let client = format!("client={} ", client.local_addr().expect("an address"));
+    let lines = || -> Vec<String> {
+        let log: String = site.ids().map(|member| site.log(member)).collect();
+        log.lines().filter(|line| line.contains(&client)).map(str::to_owned).collect()
+    };
+    until("the wait has a line", || !lines().is_empty());
+    let lines = lines();
+    let duration_ms =
+        lines[0].split_once("duration_ms=").and_then(|(_, rest)| rest.strip_suffix(" end=writer_undecided"));
+    let logged = Duration::from_millis(duration_ms.expect(&lines[0]).parse().expect("a number"));
+    assert!(lines.len() == 1 && logged.abs_diff(waited) < waited / 2, "{lines:?} after {waited:?}");
+
+    let events = || site.run_ok(1, &["events", "--service", "tcp"]);
+    let [old, new] = [1, 2].map(|number| format!("backend {} of service tcp", site.backend_address(number)));
+    until("the demotion is an event", || events().contains(&format!("{old} lacks the primary's role")));
+    // A failure's summary would follow within this time.
+    std::thread::sleep(Duration::from_secs(4));
+    let events = events();
+    assert!(events.contains(&format!("{new} now has the primary's role")), "{events}");
+    assert!(!events.contains("has ended") && !events.contains("is unhealthy"), "{events}");
 }
 
 #[test]

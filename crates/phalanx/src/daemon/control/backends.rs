@@ -1,6 +1,7 @@
 //! Keeps new connections away from failed backends: runs the health checks, and applies each *selection*, the set of
 //! backends that take new connections.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -14,6 +15,7 @@ use phalanx_services::Effective;
 use phalanx_status::Problems;
 use phalanx_verdicts::{Context, HealthChange, HealthTable, Verdicts, needs_every_choice, prefers_site};
 
+use crate::daemon::policy::backends::health_events::Change;
 use crate::daemon::policy::backends::pins::unpinned;
 use crate::daemon::policy::status_problems::shared_hosts;
 use crate::daemon::reconcile::{Overlay, Selection};
@@ -107,13 +109,24 @@ impl Backends {
         names: &Overrides,
     ) {
         let shared = std::cell::LazyCell::new(|| shared_hosts(services));
+        let roles = std::cell::LazyCell::new(|| {
+            let roles = services.iter().filter_map(|service| Some((service.key(), service.role?)));
+            roles.collect::<HashMap<_, _>>()
+        });
         let health = self.verdicts.health();
         // A change may have been queued before a reload removed the backend or its check.
         for change in
             changes.into_iter().filter(|change| health.get(change.service, change.backend).is_some())
         {
             let is_shared = shared.contains(&change.backend.ip());
-            self.report.change(now, names.service_name(change.service), change, is_shared);
+            let check = self.verdicts.checks().own_result(change.service, change.backend);
+            let meaning = Change {
+                before: change.before,
+                after: change.after,
+                role: roles.get(&change.service).copied(),
+                is_denied: check.is_some_and(|check| check.is_denied()),
+            };
+            self.report.change(now, names.service_name(change.service), change, meaning, is_shared);
         }
     }
 

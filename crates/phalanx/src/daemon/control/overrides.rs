@@ -17,6 +17,7 @@ use phalanx_flow::MemberId;
 use phalanx_forwarder::{BackendKey, Block};
 use phalanx_membership::ClusterView;
 use phalanx_services::{Configured, OverrideStore};
+use phalanx_status::host_events::{OverrideChange, override_events};
 use phalanx_status::{EventKind, History, Subject as EventSubject, named};
 use tracing::field::{DisplayValue, display};
 
@@ -85,11 +86,15 @@ impl OverrideDriver {
     /// Stores and reports what has changed. Returns true if the overrides must be put in force.
     pub(super) fn poll_changes(&mut self, now: Instant) -> bool {
         let mut has_changed = false;
+        let mut news = Vec::new();
         while let Some(event) = self.exchange.poll_event() {
             match event {
                 OverrideEvent::Changed => has_changed = true,
                 OverrideEvent::Replaced(Subject::Block(block)) => self.report_block(now, block),
-                OverrideEvent::Replaced(subject) => self.report_override(now, &subject),
+                OverrideEvent::Replaced(subject) => {
+                    let predicate = self.log_override(now, &subject);
+                    news.push((subject, predicate));
+                }
                 OverrideEvent::DeadlineReached(subject) => {
                     let (service, backend, _) = log_fields(self.current(), &subject);
                     tracing::info!(
@@ -97,15 +102,12 @@ impl OverrideDriver {
                         backend,
                         "drain deadline reached; evicting remaining connections"
                     );
-                    let name = name_lookup::describe(self.current(), &subject);
-                    self.record(
-                        Info,
-                        &subject,
-                        &format!("{name} reached its drain deadline; evicting its remaining connections"),
-                    );
+                    let predicate = " reached its drain deadline; evicting its remaining connections";
+                    news.push((subject, predicate.to_owned()));
                 }
             }
         }
+        self.record_news(news);
         if has_changed {
             self.store.save(Arc::clone(self.current()));
         }
@@ -133,11 +135,31 @@ impl OverrideDriver {
         }))
     }
 
+    /// Adds events to the history, each of which is a subject's name and a predicate. Those of one host are combined.
+    fn record_news(&self, news: Vec<(Subject, String)>) {
+        let mut of_backends = Vec::new();
+        for (subject, predicate) in news.into_iter().filter(|(subject, _)| !self.is_in_history(subject)) {
+            if let Subject::Backend(service, backend) = subject {
+                let service = self.current().service_name(service).to_owned();
+                of_backends.push(OverrideChange { service, backend, predicate });
+            } else {
+                self.record(Info, &subject, &(name_lookup::describe(self.current(), &subject) + &predicate));
+            }
+        }
+        for (subject, text) in override_events(&of_backends) {
+            self.history.add(EventKind::Override, Info, subject, &text);
+        }
+    }
+
+    /// A starting member learns of overrides that were set before its start. The history has those already.
+    fn is_in_history(&self, subject: &Subject) -> bool {
+        let is_old = self.current().latest(subject).is_some_and(|set| set.version.at_ms < self.started_ms);
+        is_old && phalanx_forwarder::engine::wall_ms() < self.started_ms + CATCH_UP_MS
+    }
+
     /// Adds an event about an override to the history.
     fn record(&self, level: phalanx_admin::ChangeLevel, subject: &Subject, text: &str) {
-        // A starting member learns of overrides that were set before its start. The history has those already.
-        let is_old = self.current().latest(subject).is_some_and(|set| set.version.at_ms < self.started_ms);
-        if is_old && level == Info && phalanx_forwarder::engine::wall_ms() < self.started_ms + CATCH_UP_MS {
+        if level == Info && self.is_in_history(subject) {
             return;
         }
         let subject = match subject {
@@ -154,24 +176,19 @@ impl OverrideDriver {
         self.history.add(EventKind::Override, level, subject, text);
     }
 
-    /// Logs the runtime override that now applies to a backend, member or site, and who set it.
-    fn report_override(&self, now: Instant, subject: &Subject) {
-        let name = name_lookup::describe(self.current(), subject);
+    /// Logs the runtime override that now applies to a backend, member or site, and who set it. Returns the predicate
+    /// for its event.
+    fn log_override(&self, now: Instant, subject: &Subject) -> String {
         let (service, backend, member) = log_fields(self.current(), subject);
         let site = if let Subject::Site(name) = subject { Some(name.as_str()) } else { None };
         let active = self.current().get(now, subject);
         let Some(set) = active.filter(|set| !matches!(set.value, OverrideValue::File)) else {
             tracing::info!(service, backend, member, site, "override cleared");
-            self.record(Info, subject, &format!("{name} has no override; its configuration applies"));
-            return;
+            return " has no override; its configuration applies".to_owned();
         };
         let (value, author, origin) = (format_value(set.value), set.shown_author(), set.version.member);
         tracing::info!(service, backend, member, site, value, author, %origin, "override set");
-        self.record(
-            Info,
-            subject,
-            &format!("{name}: {value}, set by {author} on member {origin}", origin = named(origin)),
-        );
+        format!(": {value}, set by {author} on member {}", named(origin))
     }
 
     /// Logs that a prefix is now blocked, or why it no longer is.

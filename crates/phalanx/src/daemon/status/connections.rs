@@ -6,7 +6,7 @@ use std::sync::Arc;
 use phalanx_admin::{ConnectionQuery, Connections, FlowQuery, Refusal, TopClients, TopQuery};
 use phalanx_flow::{FlowKey, MemberId};
 use phalanx_forwarder::BackendKey;
-use phalanx_status::{Grouping, Lister, RowTable, Scanner, Selection, Share, Tally};
+use phalanx_status::{Flow, FlowTimes, Grouping, Lister, RowTable, Scanner, Selection, Share, Tally};
 
 use super::MemberHandle;
 use super::services::service_directory;
@@ -69,7 +69,37 @@ impl ConnectionList {
                 }
             }
         };
-        Ok(self.lister.list(&selection, services, self.member.collect_reports(ask)).await)
+        let ask_times = |flows| Arc::clone(&self).collect_flow_times(flows);
+        Ok(self.lister.list(&selection, services, self.member.collect_reports(ask), ask_times).await)
+    }
+
+    /// Asks every member for its times of these flows, because any may have them in its cache. A member of 0.9 sends none.
+    async fn collect_flow_times(self: Arc<Self>, flows: Vec<Flow>) -> Vec<Vec<Option<FlowTimes>>> {
+        let (replies, _) = self.member.ask_peers(peer_rpc::FlowTimes(flows.clone())).await;
+        let own = super::run_blocking(move || self.flow_times(&flows)).await;
+        replies.into_iter().map(|(_, times)| times).chain([own]).collect()
+    }
+
+    /// Answers a peer's [`peer_rpc::FlowTimes`] in the background.
+    pub(in crate::daemon) fn answer_flow_times(
+        self: &Arc<Self>,
+        flows: Vec<Flow>,
+        reply: Responder<Vec<Option<FlowTimes>>>,
+    ) {
+        let list = Arc::clone(self);
+        self.member.runtime.spawn_blocking(move || reply.send(&list.flow_times(&flows)));
+    }
+
+    /// Returns the times of this member's record of each flow. Blocks.
+    fn flow_times(&self, flows: &[Flow]) -> Vec<Option<FlowTimes>> {
+        let forwarder = &self.member.forwarder;
+        let timestamp = forwarder.timestamp();
+        let times_of = |(client, vip, protocol): &Flow| {
+            let key = FlowKey::new(*protocol, (client.ip(), client.port()), (vip.ip(), vip.port()))?;
+            let found = forwarder.read(&key);
+            Some(FlowTimes::of(&found.flow.or(found.cached)?, found.now_ms, timestamp))
+        };
+        flows.iter().take(ConnectionQuery::MAX_LIMIT as usize).map(times_of).collect()
     }
 
     pub(super) async fn list_top_clients(self: Arc<Self>, query: TopQuery) -> Result<TopClients, Refusal> {

@@ -229,6 +229,8 @@ impl Incidents {
         let is_new = |one: &FailedBackend| !lock(&self.backends).contains_key(&key(one));
         // A drain does not end a failure, but a backend that stops while it is drained has not failed.
         failed.retain(|one| !one.is_drained || !is_new(one));
+        // Nor has a server that answers with another role.
+        failed.retain(|one| !one.denies_role);
         let totals =
             if failed.iter().any(is_new) { self.counter.totals(Freshness::Current).await } else { None };
         let mut backends = lock(&self.backends);
@@ -289,9 +291,12 @@ impl Incidents {
             ..EventQuery::default()
         };
         let lasts = |site: &str| problems.has(Code::SiteUnreachable, &Subject::site(site));
-        let outages = site_events::outages(&problems.history().select(&of_problems), lasts);
-        let mut events = problems.history().select(query);
+        let outages = site_events::outages(&problems.history().select(&of_problems, &[]), lasts);
         let status = self.member.shared.status.load();
+        let service = status.all_sites.services.iter().find(|one| query.service.as_ref() == Some(&one.name));
+        let hosts: Vec<IpAddr> =
+            service.iter().flat_map(|one| &one.backends).map(|one| one.address).collect();
+        let mut events = problems.history().select(query, &hosts);
         site_events::mark_explained(&mut events, &outages, &status.all_sites.services, |id| {
             self.sites.site_of(id)
         });
@@ -314,8 +319,14 @@ impl Incidents {
         let mut lists = Vec::new();
         let mut missing = Vec::new();
         for query in &queries {
-            let (replies, silent) = self.member.ask_peers(peer_rpc::Events(Json(query.clone()))).await;
-            lists.extend(replies.into_iter().map(|(id, Json(events))| (id.0, events)));
+            // A member of 0.9 ignores `until_ms`, so its latest events would displace the wanted ones.
+            let limit = if query.until_ms.is_some() { EventQuery::MAX_LIMIT } else { query.limit };
+            let request = peer_rpc::Events(Json(EventQuery { limit, ..query.clone() }));
+            let (replies, silent) = self.member.ask_peers(request).await;
+            for (id, Json(mut events)) in replies {
+                events.retain(|event| query.until_ms.is_none_or(|until_ms| event.at_ms <= until_ms));
+                lists.push((id.0, events));
+            }
             missing.extend(silent);
         }
         missing.sort_unstable();

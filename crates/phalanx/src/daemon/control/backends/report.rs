@@ -3,14 +3,17 @@
 use std::net::IpAddr;
 use std::time::Instant;
 
-use phalanx_admin::{ChangeLevel, Event};
+use phalanx_admin::Event;
 use phalanx_config::{OnRecovery, ServiceSpec};
 use phalanx_control::overrides::{Cause, Overrides, Subject};
+use phalanx_flow::BackendId;
 use phalanx_forwarder::BackendKey;
 use phalanx_status::history::event;
 use phalanx_status::host_events::{FEW_BACKENDS, Groups};
 use phalanx_status::{Code, Condition, EventKind, History, Problems, Reporter, Severity, condition, named};
 use phalanx_verdicts::{Finding, Health, HealthChange, HealthTable, expects_vacancy};
+
+use crate::daemon::policy::backends::health_events::{Change, Outcome};
 
 /// Reports the health of backends and services.
 pub(super) struct Report {
@@ -21,13 +24,6 @@ pub(super) struct Report {
     waiting: Groups<(IpAddr, Outcome), Event>,
     /// Until the member has joined, it lacks the other members' servers.
     pub(super) has_joined: bool,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Outcome {
-    Healthy,
-    NotHealthyYet,
-    Unhealthy,
 }
 
 impl Report {
@@ -41,39 +37,23 @@ impl Report {
         }
     }
 
-    /// Logs a change of a backend of the service with this name. `is_shared` says that its host has many backends.
-    pub(super) fn change(&mut self, now: Instant, service: &str, change: HealthChange, is_shared: bool) {
-        let HealthChange { backend, before, after, reason, .. } = change;
-        let healthy = match (before, after) {
-            // After a start, most backends are found healthy. That is no news.
-            (Health::Starting, Health::Healthy) | (_, Health::Starting | Health::Unknown { .. }) => return,
-            _ => after == Health::Healthy,
-        };
-        let (address, backend) = (BackendKey::of(&backend), crate::logging::backend_field(&backend));
-        let name = format!("backend {address} of service {service}");
-        let (outcome, state) = match (healthy, before) {
-            (true, _) => {
-                tracing::info!(%service, %address, %backend, healthy, reason, "backend healthy");
-                (Outcome::Healthy, "is healthy".to_owned())
-            }
-            (false, Health::Unknown { in_use: false }) => {
-                tracing::warn!(%service, %address, %backend, healthy, reason, "new backend not healthy yet");
-                (
-                    Outcome::NotHealthyYet,
-                    format!(
-                        "has not passed a health check yet, and gets no connections until it does: {reason}"
-                    ),
-                )
-            }
-            (false, _) => {
-                tracing::warn!(%service, %address, %backend, healthy, reason, "backend unhealthy");
-                (Outcome::Unhealthy, format!("is unhealthy and gets no new connections: {reason}"))
-            }
-        };
-        let level = if healthy { ChangeLevel::Info } else { ChangeLevel::Warning };
+    /// Reports a change of a backend of the service with this name. `is_shared` says that its host has many backends.
+    pub(super) fn change(
+        &mut self,
+        now: Instant,
+        service: &str,
+        HealthChange { backend, reason, .. }: HealthChange,
+        change: Change,
+        is_shared: bool,
+    ) {
+        log_change(service, &backend, change, &reason);
+        let Some(outcome) = change.outcome() else { return };
+        let address = BackendKey::of(&backend);
+        let text =
+            format!("backend {address} of service {service} {}", outcome.of_backend(change.role, &reason));
         let event = Event {
             subject: phalanx_status::Subject::backend(service, address),
-            ..event(EventKind::Backend, level, &format!("{name} {state}"))
+            ..event(EventKind::Backend, outcome.level(), &text)
         };
         // A host with many backends fails in many services at once, so its events wait to be combined.
         if is_shared {
@@ -87,11 +67,7 @@ impl Report {
     pub(super) fn handle_timeout(&mut self, now: Instant) {
         for ((host, outcome), mut events) in self.waiting.poll(now) {
             if events.len() > FEW_BACKENDS {
-                let state = match outcome {
-                    Outcome::Healthy => "are healthy",
-                    Outcome::NotHealthyYet => "have not passed a health check yet",
-                    Outcome::Unhealthy => "are unhealthy",
-                };
+                let state = outcome.of_backends();
                 let text = format!(
                     "{} backends on host {host} {state}; the first: {}",
                     events.len(),
@@ -177,6 +153,25 @@ impl Report {
             conditions.push(condition!(about, Severity::Warning, "failed backend stays drained", detail, %service, %backend));
         }
         self.reporter.report(now, conditions);
+    }
+}
+
+/// Logs a change of health, whatever the service's role.
+fn log_change(service: &str, backend: &BackendId, change: Change, reason: &str) {
+    let address = BackendKey::of(backend);
+    let backend = crate::logging::backend_field(backend);
+    let healthy = change.after == Health::Healthy;
+    match (Change { role: None, ..change }).outcome() {
+        Some(Outcome::Healthy | Outcome::HasRole) => {
+            tracing::info!(%service, %address, %backend, healthy, reason, "backend healthy");
+        }
+        Some(Outcome::NotHealthyYet) => {
+            tracing::warn!(%service, %address, %backend, healthy, reason, "new backend not healthy yet");
+        }
+        Some(Outcome::Unhealthy | Outcome::LacksRole) => {
+            tracing::warn!(%service, %address, %backend, healthy, reason, "backend unhealthy");
+        }
+        None => {}
     }
 }
 

@@ -21,6 +21,12 @@ pub(crate) enum Browser {
     Catalog,
     /// Three sites with a cut link.
     Sites,
+    /// Answer an operator's questions about three services and a client, on screens of three widths.
+    Questions,
+    /// Drain and fail a host that is in 60 services.
+    Sixty,
+    /// Two sites with BGP, UDP and IPv6. Needs BIRD.
+    Routed,
     /// Run all scenarios.
     All,
 }
@@ -38,6 +44,9 @@ pub(crate) fn run(root: &Path, browser: Option<Browser>, pictures: Option<&Path>
         (Browser::Story, "story"),
         (Browser::Catalog, "catalog"),
         (Browser::Sites, "sites"),
+        (Browser::Questions, "questions"),
+        (Browser::Sixty, "sixty"),
+        (Browser::Routed, "routed"),
     ] {
         if browser != Browser::All && browser != which {
             continue;

@@ -53,6 +53,8 @@ import { counted } from "./units.js";
 /** The weight of a backend whose definition has none. */
 const DEFAULT_WEIGHT = 100;
 
+const ENDS_DRAIN = "It is drained. A weight above 0 ends the drain.";
+
 /**
  * Returns the confirmation for a target, or `null` if the target no longer exists.
  * @param {Snapshot} snapshot
@@ -74,8 +76,8 @@ export function confirmation(snapshot, target) {
  */
 function confirmBlock({ verb, prefix, service }) {
   if (verb === "block") {
-    const effects = ["All members drop its packets, also those of its open connections."];
-    return { title: `Block ${prefix}?`, button: "Block", fields: ["scope", "lasts", "author"], weight: 0, effects };
+    const effects = [`All members drop its packets${service === undefined ? " to all services" : ""}, also those of its open connections.`];
+    return { title: `Block ${prefix}?`, button: "Block", fields: [...(service === undefined ? [] : /** @type {const} */ (["scope"])), "lasts", "author"], weight: 0, effects };
   }
   const effects = [`It can connect to ${service ?? "all services"} again, unless another block or a service's settings refuse it.`];
   return { title: `Unblock ${prefix}?`, button: "Unblock", fields: ["author"], weight: 0, effects };
@@ -107,7 +109,8 @@ function confirmMember({ members, status, services, label }, verb, id) {
     case "weight":
       return {
         title: `Weight of ${name}`, button: "Set weight", fields: ["weight", "lasts", "author"], weight,
-        effects: ["Its share of connections is proportional to its weight. Connections that move to another member stay open."],
+        effects: ["Its share of connections is proportional to its weight. Connections that move to another member stay open.",
+          ...(weight === 0 && member.overridden ? [ENDS_DRAIN] : [])],
       };
     case "leave":
       return {
@@ -167,7 +170,8 @@ function confirmBackend(snapshot, { verb, service, backend }) {
     case "weight":
       return {
         title: `Weight of ${name}`, button: "Set weight", fields: ["weight", "lasts", "author"], weight,
-        effects: ["Its share of new connections is proportional to its weight, on all members. Existing connections are not affected."],
+        effects: ["Its share of new connections is proportional to its weight, on all members. Existing connections are not affected.",
+          ...(status.drain ? [ENDS_DRAIN] : [])],
       };
   }
 }
@@ -261,6 +265,7 @@ export async function previewRebalance(service, send) {
  * @returns {Outcome}
  */
 function outcome({ status, text }, isRollback = false) {
+  if (status === 401) return { stage: "done", tone: "bad", sentences: ["This member no longer accepts the token, so nothing was changed. Sign in again."] };
   if (status !== 200) {
     /** @type {import('./api').ErrorBody & { errors?: import('./api').FieldError[] }} */
     const { error, errors, forcible } = JSON.parse(text);

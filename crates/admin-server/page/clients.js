@@ -1,9 +1,9 @@
-// Renders a service's connections and its top clients.
+// Renders connections, and the clients that have them.
 
 import { blockButton, blocksOf } from "./blocks.js";
 import { element } from "./dom.js";
 import * as model from "./model.js";
-import { cell, heads, memberList } from "./table.js";
+import { badge, cell, heads, linkTo, linkToClient, memberList } from "./table.js";
 import { counted, number, roughDuration } from "./units.js";
 
 /** @typedef {import('./model.js').Snapshot} Snapshot */
@@ -22,7 +22,7 @@ export function topClients(snapshot, service, { clients, connections, approximat
   const rows = clients.map(({ prefix, established, half_open, closed }) => element(
     "tr",
     { key: prefix },
-    element("th", { scope: "row" }, prefix, blockOf(prefix) ? " (blocked)" : ""),
+    element("th", { scope: "row" }, linkToClient(prefix), blockOf(prefix) ? " (blocked)" : ""),
     cell("Established", established),
     cell("Half-open", half_open),
     cell("Closed", closed),
@@ -37,24 +37,42 @@ export function topClients(snapshot, service, { clients, connections, approximat
 }
 
 /**
- * Renders the first of a service's connections.
+ * Renders the button that blocks a client in all services, or clears that block.
  * @param {Snapshot} snapshot
- * @param {model.ServiceStatus} service
+ * @param {string} prefix
+ */
+export function clientControls(snapshot, prefix) {
+  const block = blocksOf(snapshot, null).find((one) => one.prefix === prefix && one.service === null);
+  return block ? [badge({ tone: "idle", text: "blocked" }), blockButton("unblock", block)] : [blockButton("block", { prefix, service: null })];
+}
+
+/**
+ * Renders the first of a service's connections, or of a client's.
+ * @param {Snapshot} snapshot
+ * @param {"service" | "client"} page
  * @param {import('./api').Connections} answer
  */
-export function connectionList(snapshot, service, { connections, matched, coverage }) {
+export function connectionList(snapshot, page, { connections, matched, coverage }) {
   if (connections.length === 0) return [...gap(snapshot, coverage), element("p", { class: "none" }, "No matching connections.")];
-  const names = new Map(service.backends.map((backend) => [model.backendKey(backend), backend.name]));
-  const rows = connections.map(({ client, backend, closed, state, idle_ms, owner, backup }) => {
+  const rows = connections.map(({ protocol, client, service, backend, closed, state, idle_ms, age_ms, owner, backup }) => {
     const key = model.backendKey(backend);
-    const values = [names.get(key) ?? key, closed ? "closed" : state, snapshot.label(owner), backup === null ? "none" : snapshot.label(backup)];
-    return element("tr", {}, element("th", { scope: "row" }, model.socket(client.address, client.port)),
-      ...values.map((value) => element("td", {}, value)), element("td", { class: "number" }, roughDuration(idle_ms)));
+    const name = model.serviceNamed(snapshot, service.name)?.backends.find((one) => model.backendKey(one) === key)?.name;
+    const source = model.socket(client.address, client.port);
+    const target = model.socket(service.address, service.port);
+    const texts = { Backend: name ?? key, State: closed ? "closed" : state, Owner: snapshot.label(owner), Backup: backup === null ? "none" : snapshot.label(backup) };
+    return element("tr", {},
+      element("th", { scope: "row" }, page === "service" ? linkToClient(source) : source),
+      page === "client" && element("td", { "data-name": "Service" }, service.name === null ? target : linkTo(service.name)),
+      ...Object.entries(texts).map(([title, text]) => element("td", { "data-name": title }, text)),
+      ...Object.entries({ Idle: idle_ms, Age: age_ms }).map(([title, ms]) => element("td", { class: "number", "data-name": title }, ms === undefined ? "-" : roughDuration(ms))),
+      page === "client" && element("td", { class: "controls" },
+        element("button", { type: "button", "data-explain": `${protocol} ${source} ${target}`, "aria-label": `Explain ${source} to ${target}` }, "Explain")));
   });
+  const head = heads(["Client", ...(page === "client" ? ["Service"] : []), "Backend", "State", "Owner", "Backup"], ["Idle", "Age"], page === "client");
   return [
     ...gap(snapshot, coverage),
-    element("div", { class: "wide", role: "region", "aria-labelledby": "connections-title", tabindex: "0" }, element("table", {},
-      element("thead", {}, element("tr", {}, ...heads(["Client", "Backend", "State", "Owner", "Backup"], ["Idle"]))), element("tbody", {}, ...rows))),
+    element("div", { class: "wide", role: "region", "aria-label": "List of connections", tabindex: "0" },
+      element("table", { class: "full connections" }, element("thead", {}, element("tr", {}, ...head)), element("tbody", {}, ...rows))),
     element("p", { class: "hint" }, `${matched > connections.length ? `The first ${number(connections.length)} of ` : ""}${counted(matched, "connection")}.`),
   ];
 }

@@ -21,8 +21,32 @@ export function start(snapshot) {
   byId("service").addEventListener("change", showServicePort);
   byId("explain-form").addEventListener("submit", (event) => {
     event.preventDefault();
-    void explain(snapshot()?.label ?? String);
+    const [protocol = "", vip = ""] = input("service").value.split(" ");
+    const dst = vip.endsWith(":") ? vip + input("service-port").value.trim() : vip;
+    void explain({ src: model.client(input("client").value, input("port").value), dst, protocol }, snapshot()?.label ?? String);
   });
+  byId("client-connections").addEventListener("click", ({ target }) => {
+    const [protocol, src = "", dst = ""] = (target instanceof HTMLElement && target.dataset["explain"]?.split(" ")) || [];
+    if (protocol === undefined) return;
+    setClient(src);
+    const range = `${protocol} ${dst.replace(/\d+$/, "")}`;
+    input("service").value = `${protocol} ${dst}`;
+    if (input("service").value === "") input("service").value = range;
+    input("service-port").value = dst.replace(/.*:/, "");
+    showServicePort();
+    void explain({ src, dst, protocol }, snapshot()?.label ?? String);
+  });
+}
+
+/**
+ * Enters a client in the form, and removes the previous answer.
+ * @param {string} text
+ */
+export function setClient(text) {
+  const { address, port } = model.searched(text);
+  input("client").value = address;
+  input("port").value = port;
+  for (const id of ["explain-error", "facts", "holders"]) render(byId(id), []);
 }
 
 /** @param {Snapshot} snapshot */
@@ -38,11 +62,12 @@ function showServicePort() {
   byId("service-port-field").hidden = !input("service").value.endsWith(":");
 }
 
-/** @param {model.Label} label */
-async function explain(label) {
-  const [protocol = "", vip = ""] = input("service").value.split(" ");
-  const destination = vip.endsWith(":") ? vip + input("service-port").value.trim() : vip;
-  const query = new URLSearchParams({ src: model.client(input("client").value, input("port").value), dst: destination, protocol });
+/**
+ * @param {{ src: string, dst: string, protocol: string }} flow
+ * @param {model.Label} label
+ */
+async function explain(flow, label) {
+  const query = new URLSearchParams(flow);
   let error = "";
   let isClientInvalid = false;
   /** @type {ReturnType<typeof explanation>} */
@@ -51,6 +76,8 @@ async function explain(label) {
     const { status, text } = await request({ path: `v1/explain?${query}` }, TIMEOUT_MS);
     if (status === 200) {
       shown = explanation(JSON.parse(text), label);
+    } else if (status === 401) {
+      error = "this member does not accept the token";
     } else {
       const body = /** @type {model.ErrorBody} */ (JSON.parse(text));
       isClientInvalid = body.parameter === "src";
@@ -65,6 +92,7 @@ async function explain(label) {
   if (error) input("client").focus();
   render(byId("facts"), shown.facts);
   render(byId("holders"), shown.holders);
+  byId("facts").scrollIntoView({ block: "nearest" });
 }
 
 /**

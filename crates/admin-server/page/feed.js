@@ -16,7 +16,7 @@ const BACKOFF_FACTOR = 10;
 class Refusal extends Error {
   /** @param {{ status: number, text: string }} response */
   constructor({ status, text }) {
-    super(text.startsWith("{") ? JSON.parse(text).error : `status ${status}`);
+    super(status === 401 ? "this member does not accept the token" : text.startsWith("{") ? JSON.parse(text).error : `status ${status}`);
     this.status = status;
   }
 }

@@ -1,9 +1,10 @@
-// Polls the member, and renders the overview or the service that the URL's fragment names.
+// Polls the member, and renders the overview, or the service or client that the URL's fragment names.
 
 import { blockList } from "./blocks.js";
-import { connectionList, topClients } from "./clients.js";
+import { clientControls, connectionList, topClients } from "./clients.js";
 import * as dialog from "./dialog.js";
 import { byId, element, input, render } from "./dom.js";
+import { drainList } from "./drains.js";
 import { eventList } from "./events.js";
 import * as explain from "./explain.js";
 import { Feed } from "./feed.js";
@@ -11,7 +12,7 @@ import { revisionList } from "./history.js";
 import { memberTable, ORDERS } from "./members.js";
 import * as model from "./model.js";
 import { clusterProblems, serviceProblems, verdict } from "./problems.js";
-import { serviceLink, serviceOf } from "./route.js";
+import { clientLink, clientOf, serviceLink, serviceOf } from "./route.js";
 import { backendList, serviceFacts } from "./service.js";
 import { serviceList } from "./services.js";
 import { linkTable } from "./sites.js";
@@ -40,7 +41,7 @@ const RARE = { min_ms: 60_000, max_ms: 300_000, timeout_ms: 30_000 };
 /** The metrics that the overview shows. All others would be megabytes with a large catalog. */
 const METRICS = "metrics?name[]=phalanx_packets_total&name[]=phalanx_drops_total&name[]=phalanx_transfer_pending_records";
 
-/** The number of top clients and of connections on a service's page. */
+/** The number of top clients and of connections on a page. */
 const [TOP_CLIENTS, CONNECTIONS] = [10, 20];
 
 /** @type {Feed<Pick<Snapshot, "members" | "status" | "actions">>} */
@@ -59,10 +60,7 @@ const top = new Feed(RARE, (body) => JSON.parse(body), show);
 const connections = new Feed(RARE, (body) => JSON.parse(body), show);
 
 /** @type {import('./members.js').Filter} */
-const filter = { words: "", problemsOnly: false, order: "name", reverse: false, serviceOrder: "State", page: 0 };
-
-/** The client that the operator has submitted as a filter for the connections. */
-let client = "";
+const filter = { words: "", problemsOnly: false, order: "name", reverse: false, serviceOrder: "State", serviceReverse: false, page: 0 };
 
 /** The state of the catalog for which the revisions were read. */
 let catalogState = "";
@@ -99,10 +97,11 @@ function announce(problems) {
  * Polls what the current page shows, and nothing else.
  * @param {Snapshot | null} now
  * @param {string | null} name the service whose page is open
+ * @param {string | null} client the client whose page is open
  */
-function follow(now, name) {
+function follow(now, name, client) {
   const isOpen = now !== null && !cluster.isUnauthorized;
-  const isOverview = isOpen && name === null;
+  const isOverview = isOpen && name === null && client === null;
   const service = isOpen && model.serviceNamed(now, name) ? `service=${encodeURIComponent(name ?? "")}` : "";
   const kinds = input("event-kinds").value;
   services.follow(isOpen ? ["v1/services"] : []);
@@ -110,24 +109,29 @@ function follow(now, name) {
   revisions.follow(isOverview ? ["v1/history"] : []);
   events.follow(isOverview ? [`v1/events${kinds && `?kind=${kinds}`}`] : service ? [`v1/events?${service}`] : []);
   top.follow(service ? [`v1/top?${service}&${input("top-grouping").value}&limit=${TOP_CLIENTS}`] : []);
-  const from = client && `&client=${encodeURIComponent(client)}`;
-  connections.follow(service ? [`v1/connections?${service}&state=${input("connection-state").value}${from}&limit=${CONNECTIONS}`] : []);
+  const from = isOpen && client !== null ? `client=${encodeURIComponent(model.searched(client).prefix)}` : "";
+  const state = input(from ? "client-state" : "connection-state").value;
+  connections.follow(service || from ? [`v1/connections?${service || from}&state=${state}&limit=${CONNECTIONS}`] : []);
 }
 
 function show() {
   const [now, name] = [snapshot(), serviceOf(location.hash)];
-  follow(now, name);
+  const client = clientOf(location.hash);
+  follow(now, name, client);
   showUnresponsive();
   if (!now) return;
   const { members, status, label } = now;
   render(byId("identity"), [`cluster ${members.cluster}, member ${label(members.local)}, version ${status.version}, ${status.forwarder}, up ${roughDuration(status.uptime_ms)}`]);
   render(byId("updated"), asOf(cluster));
-  byId("overview").hidden = name !== null;
+  byId("overview").hidden = name !== null || client !== null;
+  byId("client-page").hidden = client === null;
   byId("service-page").hidden = name === null;
-  if (name === null) showOverview(now);
-  else showService(now, name);
+  if (name !== null) showService(now, name);
+  else if (client !== null) showClient(now, client);
+  else showOverview(now);
+  const page = name ?? client;
   const alarm = verdict(now).tone === "good" && status.health.ready ? "" : "(!) ";
-  document.title = `${alarm}${name === null ? "" : `${name}, `}${members.cluster}, member ${label(members.local)} - Phalanx`;
+  document.title = `${alarm}${page === null ? "" : `${page}, `}${members.cluster}, member ${label(members.local)} - Phalanx`;
 }
 
 /** Keeps showing the last known status of a member that does not respond, below a banner. */
@@ -148,12 +152,27 @@ function showOverview(now) {
   render(byId("member-table"), memberTable(now, filter));
   render(byId("in-progress"), view.inProgress(now, metrics.value?.now ?? null));
   render(byId("services-title"), [`Services (${number(services.value ? now.entries.length : now.status.services)})`]);
+  render(byId("drains"), drainList(now));
   showFeed("service-list", services, () => serviceList(now, filter));
   showFeed("event-list", events, (value) => eventList(now, value, true));
   render(byId("blocks"), blockList(now, null));
   showFeed("revision-list", revisions, (value) => revisionList(value.revisions, now.label));
   showFeed("rates", metrics, (value) => view.rateTable(value.before, value.now));
   showDrops();
+}
+
+/**
+ * @param {Snapshot} now
+ * @param {string} client
+ */
+function showClient(now, client) {
+  const { address, prefix } = model.searched(client);
+  render(byId("client-title"), [`Client ${client.includes("/") ? prefix : address}`]);
+  // The member's list shows that the address is valid.
+  render(byId("client-controls"), connections.value ? clientControls(now, prefix) : []);
+  render(byId("client-time"), asOf(connections));
+  showFeed("client-connections", connections, (value) => connectionList(now, "client", value));
+  render(byId("client-blocks"), blockList(now, null));
   explain.show(now);
 }
 
@@ -179,7 +198,7 @@ function showService(now, name) {
   render(byId("top-time"), asOf(top));
   showFeed("top-clients", top, (value) => topClients(now, name, value));
   render(byId("connections-time"), asOf(connections));
-  showFeed("connection-list", connections, (value) => connectionList(now, service, value));
+  showFeed("connection-list", connections, (value) => connectionList(now, "service", value));
   render(byId("service-blocks"), blockList(now, name));
   showFeed("service-events", events, (value) => eventList(now, value, false));
 }
@@ -207,14 +226,15 @@ const asOf = ({ at }) => (at ? [`as of ${timeOfDay(at, new Date())}`] : []);
  */
 function navigate({ oldURL }) {
   const [left, name] = [serviceOf(new URL(oldURL).hash), serviceOf(location.hash)];
-  client = input("connection-client").value = "";
+  const client = clientOf(location.hash);
+  explain.setClient(client ?? "");
   show();
-  if (name !== null) {
+  if (name !== null || client !== null) {
     scrollTo(0, 0);
-    byId("service-title").focus({ preventScroll: true });
-  } else if (left !== null) {
+    byId(name !== null ? "service-title" : "client-title").focus({ preventScroll: true });
+  } else if (left !== null || clientOf(new URL(oldURL).hash) !== null) {
     const section = document.getElementById(location.hash.slice(1));
-    const row = section === null || section.id === "services" ? byId("service-list").querySelector(`a[href="${serviceLink(left)}"]`) : null;
+    const row = left !== null && (section === null || section.id === "services") ? byId("service-list").querySelector(`a[href="${serviceLink(left)}"]`) : null;
     (row instanceof HTMLElement ? row : section ?? byId("problems")).focus();
   }
 }
@@ -238,18 +258,20 @@ byId("service-list").addEventListener("click", (event) => {
   const page = dataOf(event)["page"];
   const order = dataOf(event)["order"];
   if (page === undefined && order === undefined) return;
+  if (order !== undefined) filter.serviceReverse = filter.serviceOrder === order && !filter.serviceReverse;
   filter.serviceOrder = order ?? filter.serviceOrder;
   filter.page = Number(page ?? 0);
   show();
 });
-for (const id of ["event-kinds", "top-grouping", "connection-state"]) byId(id).addEventListener("change", show);
+for (const id of ["event-kinds", "top-grouping", "connection-state", "client-state"]) byId(id).addEventListener("change", show);
 byId("top-refresh").addEventListener("click", () => void top.refresh());
-byId("connection-form").addEventListener("submit", (event) => {
+for (const id of ["connections-refresh", "client-refresh"]) byId(id).addEventListener("click", () => void connections.refresh());
+byId("search").addEventListener("submit", (event) => {
   event.preventDefault();
-  const entered = input("connection-client").value.trim();
-  if (entered === client) void connections.refresh();
-  client = entered;
-  show();
+  const entered = input("searched").value.trim();
+  input("searched").value = "";
+  if (entered === clientOf(location.hash)) void connections.refresh();
+  else if (entered !== "") location.hash = clientLink(entered);
 });
 addEventListener("hashchange", navigate);
 document.addEventListener("visibilitychange", () => {
@@ -258,5 +280,6 @@ document.addEventListener("visibilitychange", () => {
 });
 dialog.start(snapshot, () => [cluster, services, events].forEach((feed) => void feed.refresh()));
 explain.start(snapshot);
+explain.setClient(clientOf(location.hash) ?? "");
 token.start(() => void cluster.refresh());
 cluster.follow(["v1/status", "v1/members", "v1/actions"]);

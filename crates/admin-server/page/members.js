@@ -20,6 +20,7 @@ import { abbreviate, compareNames, roughDuration } from "./units.js";
  * @property {Order} order the sort key for members
  * @property {boolean} reverse reverse the sort order
  * @property {string} serviceOrder the title of the column by which a large list of services is sorted
+ * @property {boolean} serviceReverse reverse the order of the services
  * @property {number} page the page of the list of services, from 0
  */
 
@@ -116,11 +117,14 @@ function rows({ members, status, label }) {
  * @param {Filter} filter
  */
 export function memberTable(snapshot, filter) {
-  const shown = rows(snapshot)
+  const all = rows(snapshot);
+  /** @param {number} id */
+  const codes = (id) => snapshot.problems.filter(({ subject }) => subject.member === id).map(({ code }) => code);
+  const matching = all
     .filter((row) => !filter.problemsOnly || model.hasProblem(row.state.tone) || (row.losses ?? 0) > 0)
-    .filter((row) => model.matches(filter.words, [row.id, row.name, row.address, row.site, row.version, row.state.text]))
-    .sort((a, b) => ORDERS[filter.order](a, b) * (filter.reverse ? -1 : 1));
-  if (shown.length === 0) return [element("p", { class: "none" }, "No members match the filter.")];
+    .filter((row) => model.matches(filter.words, [row.id, row.name, row.address, row.site, row.version, row.state.text, ...codes(row.id)]));
+  // A filter that no member matches is meant for the services.
+  const shown = (matching.length > 0 ? matching : all).sort((a, b) => ORDERS[filter.order](a, b) * (filter.reverse ? -1 : 1));
   /**
    * @param {Order} order
    * @param {string} title
@@ -166,7 +170,7 @@ function memberRow(row, label) {
     { key: String(row.id), class: model.hasProblem(row.state.tone) ? row.state.tone : false },
     element("th", { scope: "row", title: `ID ${row.id}` }, `${row.name} `, row.isLocal && element("span", { class: "local" }, "this member"),
       element("span", { class: "address" }, row.address)),
-    element("td", { class: "site", "data-name": "Site" }, row.site || "-"),
+    element("td", { class: row.site !== "" && "site", "data-name": "Site" }, row.site || "-"),
     element("td", { class: "state-cell" }, badge(row.state)),
     element("td", { class: "version", "data-name": "Version" }, row.version || "-",
       row.uptime_ms !== null && element("span", { class: "address" }, `up ${roughDuration(row.uptime_ms)}`)),

@@ -88,7 +88,7 @@ export function serviceNamed({ services, entries }, name) {
  * @param {T[]} items
  * @param {(item: T) => string} key
  */
-function grouped(items, key) {
+export function grouped(items, key) {
   /** @type {Map<string, [T, ...T[]]>} */
   const groups = new Map();
   for (const item of items) if (!groups.get(key(item))?.push(item)) groups.set(key(item), [item]);
@@ -130,7 +130,8 @@ function withUsageOf(items, combined) {
 }
 
 /**
- * Returns a function that lists the problems of a service, its backends, its VIP and its gateway, the critical ones first.
+ * Returns a function that lists the problems of a service, its backends and their hosts, its VIP and its gateway, the critical
+ * ones first.
  * @param {Problem[]} problems
  * @returns {(service: ServiceStatus) => Problem[]}
  */
@@ -138,14 +139,17 @@ export function problemFinder(problems) {
   /** @type {Map<string, Problem[]>} */
   const index = new Map();
   for (const problem of problems) {
-    const { service, vip } = problem.subject;
-    const key = service !== undefined ? `service ${service}` : vip !== undefined ? `vip ${vip}` : "";
+    const { service, vip, backend } = problem.subject;
+    const key = service !== undefined ? `service ${service}` : vip !== undefined ? `vip ${vip}` : `host ${backend}`;
     if (!index.get(key)?.push(problem)) index.set(key, [problem]);
   }
-  return (service) => (service.parts ?? [service])
-    .flatMap(({ name, address, gateway }) => [`service ${name}`, `vip ${address}`, `vip ${gateway}`])
-    .flatMap((key) => index.get(key) ?? [])
-    .sort((a, b) => WORST_FIRST[TONES[a.severity]] - WORST_FIRST[TONES[b.severity]]);
+  return (service) => {
+    const own = (service.parts ?? [service]).flatMap(({ name, address, gateway }) => [`service ${name}`, `vip ${address}`, `vip ${gateway}`]).flatMap((key) => index.get(key) ?? []);
+    // A host that fails the checks of other services may pass this one's.
+    const ofHosts = service.backends.flatMap((backend) => (index.get(`host ${backend.address}`) ?? [])
+      .filter(({ code }) => code !== "backend_unhealthy" || healthState(backend).tone === "bad"));
+    return [...new Set([...own, ...ofHosts])].sort((a, b) => WORST_FIRST[TONES[a.severity]] - WORST_FIRST[TONES[b.severity]]);
+  };
 }
 
 /**
@@ -226,6 +230,17 @@ export function takeoverState({ previous, state, summary }) {
  */
 export function client(address, port) {
   return port.trim() === "" ? address.trim() : socket(address.trim().replace(/^\[|\]$/g, ""), port.trim());
+}
+
+/**
+ * Splits what the operator has searched for. The prefix of an address contains only that address.
+ * @param {string} text an address, with or without a port, or a prefix
+ */
+export function searched(text) {
+  const [, bracketed, plain, port = ""] = /^(?:\[(.*)\]|([^:]*))(?::(\d+))?$/.exec(text) ?? [];
+  // Servers that listen on IPv6 log IPv4 clients as IPv4-mapped addresses.
+  const [address = "", length] = (bracketed ?? plain ?? text).toLowerCase().replace(/^::ffff:(?=.*\.)/, "").split("/");
+  return { address, port, prefix: `${address}/${length ?? (address.includes(":") ? 128 : 32)}` };
 }
 
 /**
@@ -315,8 +330,10 @@ export function backendState(backend) {
  */
 export function backendRows(service, problems) {
   const named = new Map([...problems].reverse().map((problem) => [problem.subject.backend, problem]));
+  /** @param {BackendStatus} backend */
+  const ofHost = ({ address }) => problems.find(({ subject }) => subject.service === undefined && subject.backend === address);
   const rows = service.backends.map((backend) => {
-    const [state, problem] = [backendState(backend), named.get(backendKey(backend))];
+    const [state, problem] = [backendState(backend), named.get(backendKey(backend)) ?? ofHost(backend)];
     if (problem === undefined || hasProblem(state.tone)) return { backend, state, remark: downReason(backend) };
     return { backend, state: { tone: TONES[problem.severity], text: `${state.text}, with a problem` }, remark: problem.code };
   });
@@ -341,6 +358,12 @@ function healthState(backend) {
   if (backend.awaits_check) return { tone: "idle", text: "not checked yet" };
   return { tone: "good", text: backend.health === "healthy" ? "healthy" : "not checked" };
 }
+
+/**
+ * Returns true if a backend is out of use until an operator changes that.
+ * @param {BackendStatus} backend
+ */
+export const isDrained = ({ drain, weight, removed, ejected, standby }) => (drain || weight === 0) && !removed && !ejected && !standby;
 
 /**
  * Returns why a backend is down, or an empty string if it is not.
@@ -414,7 +437,8 @@ export function usableBackends(service) {
   const isDead = service.fail_open || service.refuses || (usable + undecided.length === 0 && service.takeover === undefined);
   const isDegraded = service.uses_spares || tones.includes("bad") || undecided.some((backend) => backend.health_unknown);
   const unknown = undecided.length > 0 ? `, ${undecided.length} unknown` : "";
-  return { tone: isDead ? "bad" : isDegraded ? "warn" : unknown ? "idle" : "good", text: `${usable} of ${tones.length} usable${unknown}` };
+  const drained = backends.some(isDrained) ? `, ${backends.filter(isDrained).length} drained` : "";
+  return { tone: isDead ? "bad" : isDegraded ? "warn" : unknown || drained ? "idle" : "good", text: `${usable} of ${tones.length} usable${drained}${unknown}` };
 }
 
 /**

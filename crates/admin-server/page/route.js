@@ -1,17 +1,28 @@
-// Maps URL fragments to pages. A fragment that names no service is a section of the overview.
+// Maps URL fragments to pages. A fragment that names no service and no client is a section of the overview.
 
-const PREFIX = "#/services/";
+const SERVICES = "#/services/";
+const CLIENTS = "#/clients/";
 
 /** @param {string} name */
-export const serviceLink = (name) => PREFIX + encodeURIComponent(name);
+export const serviceLink = (name) => SERVICES + encodeURIComponent(name);
+
+/** @param {string} client an address, with or without a port, or a prefix */
+export const clientLink = (client) => CLIENTS + encodeURIComponent(client);
+
+/** @param {string} fragment */
+export const serviceOf = (fragment) => nameAfter(SERVICES, fragment);
+
+/** @param {string} fragment */
+export const clientOf = (fragment) => nameAfter(CLIENTS, fragment);
 
 /**
- * Returns the service that a fragment names, or `null` for the overview.
+ * Returns what a fragment with this prefix names, or `null` for any other.
+ * @param {string} prefix
  * @param {string} fragment
  */
-export function serviceOf(fragment) {
-  if (!fragment.startsWith(PREFIX) || fragment === PREFIX) return null;
-  const name = fragment.slice(PREFIX.length);
+function nameAfter(prefix, fragment) {
+  if (!fragment.startsWith(prefix) || fragment === prefix) return null;
+  const name = fragment.slice(prefix.length);
   try {
     return decodeURIComponent(name);
   } catch {

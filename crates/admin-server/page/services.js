@@ -3,7 +3,7 @@
 import * as model from "./model.js";
 import { badge, cell, heads, linkTo, rateCell } from "./table.js";
 import { element } from "./dom.js";
-import { compareNames, number } from "./units.js";
+import { compareNames, number, short } from "./units.js";
 
 /**
  * @typedef {import('./model.js').Snapshot} Snapshot
@@ -34,7 +34,7 @@ const FIGURES = [
 ];
 
 /**
- * Renders one row per service. The worst come first, unless the user has chosen a column. Equal ones are sorted by name.
+ * Renders one row per service. The worst come first, unless the user has chosen a column or reversed the order. Equal ones are sorted by name.
  * @param {Snapshot} snapshot
  * @param {Filter} filter
  */
@@ -43,6 +43,7 @@ export function serviceList({ entries: services, problems }, filter) {
   const problemsOf = model.problemFinder(problems);
   const isCompact = services.length > DETAILED_SERVICES;
   const order = isCompact ? filter.serviceOrder : "State";
+  const isReversed = isCompact && filter.serviceReverse;
   const figure = FIGURES.find(([title]) => title === order)?.[1];
   /** @type {(row: { service: model.ServiceStatus, tone: model.Tone }) => number} */
   const rank = ({ service, tone }) => (figure ? -((service.usage && figure(service.usage)) ?? -1) : order === "State" ? model.WORST_FIRST[tone] : 0);
@@ -53,9 +54,11 @@ export function serviceList({ entries: services, problems }, filter) {
       return { service, backends, problem, tone: problem && backends.tone !== "bad" ? problem.tone : backends.tone };
     })
     .filter(({ tone }) => !filter.problemsOnly || model.hasProblem(tone))
-    .filter(({ service }) => filter.words === "" || model.matches(filter.words, [service.name, ...(service.parts ?? [service]).flatMap((part) => [part.name, model.endpoint(part)]),
-      ...problemsOf(service).map(({ code }) => code), ...service.backends.flatMap((backend) => [model.backendKey(backend), backend.name ?? ""])]))
+    .filter(({ service }) => filter.words === "" || model.matches(filter.words, [service.name, ...(service.parts ?? [service]).flatMap((part) => [part.name, part.site ?? "", model.endpoint(part)]),
+      ...problemsOf(service).map(({ code }) => code),
+      ...service.backends.flatMap((backend) => [model.backendKey(backend), backend.name ?? "", backend.site ?? "", model.backendState(backend).text])]))
     .sort((a, b) => rank(a) - rank(b) || compareNames(a.service.name, b.service.name));
+  if (isReversed) rows.reverse();
   if (rows.length === 0) return [element("p", { class: "none" }, "No services match the filter.")];
   const last = Math.ceil(rows.length / PAGE_SIZE) - 1;
   const page = Math.min(filter.page, last);
@@ -64,7 +67,7 @@ export function serviceList({ entries: services, problems }, filter) {
    * @param {string} title
    * @param {string} [kind]
    */
-  const head = (title, kind = "") => element("th", { scope: "col", class: kind, "aria-sort": isCompact && order === title && (figure ? "descending" : "ascending") },
+  const head = (title, kind = "") => element("th", { scope: "col", class: kind, "aria-sort": isCompact && order === title && ((figure !== undefined) !== isReversed ? "descending" : "ascending") },
     isCompact ? element("button", { type: "button", "data-order": title }, title) : title);
   const table = element(
     "table",
@@ -74,7 +77,7 @@ export function serviceList({ entries: services, problems }, filter) {
     element("tbody", {}, ...shown.map(({ service, backends, problem, tone }) => element(
       "tr",
       { key: service.name, class: model.hasProblem(tone) && tone },
-      element("th", { scope: "row" }, linkTo(service.name), " ", element("span", { class: "address" }, (service.parts ?? [service]).map(model.endpoint).join(", "))),
+      element("th", { scope: "row" }, linkTo(service.name), " ", ...(service.parts ?? [service]).map((part) => element("span", { class: "address endpoint" }, model.endpoint(part)))),
       element("td", { class: "state-cell" }, badge(backends), problem ? badge(problem) : null),
       element("td", { class: "servers" }, backendStates(model.backendRows(service, problemsOf(service)), isCompact)),
       cell("Active", service.usage?.active),
@@ -103,10 +106,16 @@ function backendStates(all, isCompact) {
   if (rows.length === 0) return null;
   const boxes = rows.slice(0, isCompact ? TROUBLED_SHOWN : BACKENDS_SHOWN).map(({ backend, state, remark }) => {
     const key = model.backendKey(backend);
-    const active = backend.usage && !isCompact ? `, ${number(backend.usage.active)} active` : "";
     return element("li", { key, class: state.tone, title: remark === "" ? key : `${key}: ${remark}` },
-      badge({ tone: state.tone, text: backend.name ?? key }), element("span", { class: "address" }, state.text + active));
+      badge({ tone: state.tone, text: backend.name ?? key }), " ", element("span", { class: "hint" }, state.text),
+      backend.usage !== undefined && !isCompact && element("span", { class: "address" }, load(backend.usage)));
   });
   const more = rows.length - boxes.length;
   return element("ul", {}, ...boxes, more > 0 && element("li", { class: "none" }, `and ${number(more)} more`));
 }
+
+/**
+ * Describes a backend's load. Short connections show only in the rates.
+ * @param {model.Usage} usage
+ */
+const load = ({ active, rates }) => `${number(active)} active, ${short(rates.connections_per_second).join("")} new/s, ${short(rates.bytes_per_second).join(" ")}B/s in`;

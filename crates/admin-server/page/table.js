@@ -1,7 +1,7 @@
 // Components that the tables and lists share.
 
 import { element } from "./dom.js";
-import { serviceLink } from "./route.js";
+import { clientLink, serviceLink } from "./route.js";
 import { abbreviate, number, short } from "./units.js";
 
 /**
@@ -25,6 +25,12 @@ export const badge = ({ tone, text }) => element("span", { class: `state ${tone}
  * @param {string} service
  */
 export const linkTo = (service) => element("a", { href: serviceLink(service) }, service);
+
+/**
+ * Renders a link to a client's page.
+ * @param {string} client
+ */
+export const linkToClient = (client) => element("a", { href: clientLink(client) }, client);
 
 /**
  * Renders the cells of a table's head.

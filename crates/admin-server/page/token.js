@@ -5,7 +5,8 @@ import { byId, input, render } from "./dom.js";
 
 /** Replaces the member's status with the form. */
 export function ask() {
-  render(byId("token-error"), hasToken() ? ["This member does not accept the token."] : []);
+  // Requests without a token may still be answered after the one that was refused.
+  if (hasToken()) render(byId("token-error"), ["This member does not accept the token. It may have been revoked."]);
   setToken("");
   if (!byId("token-form").hidden) return;
   showForm(true);
@@ -22,6 +23,7 @@ export function showForm(isShown) {
 export function start(entered) {
   byId("token-form").addEventListener("submit", (event) => {
     event.preventDefault();
+    render(byId("token-error"), []);
     setToken(input("token").value.trim());
     input("token").value = "";
     entered();

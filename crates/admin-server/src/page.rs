@@ -24,6 +24,7 @@ pub(crate) const FILES: &[File] = &[
     File { path: "/page/clients.js", kind: SCRIPT, text: include_str!("../page/clients.js") },
     File { path: "/page/dialog.js", kind: SCRIPT, text: include_str!("../page/dialog.js") },
     File { path: "/page/dom.js", kind: SCRIPT, text: include_str!("../page/dom.js") },
+    File { path: "/page/drains.js", kind: SCRIPT, text: include_str!("../page/drains.js") },
     File { path: "/page/events.js", kind: SCRIPT, text: include_str!("../page/events.js") },
     File { path: "/page/explain.js", kind: SCRIPT, text: include_str!("../page/explain.js") },
     File { path: "/page/feed.js", kind: SCRIPT, text: include_str!("../page/feed.js") },

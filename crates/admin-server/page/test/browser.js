@@ -1,6 +1,6 @@
 // Tests the page in Chromium against running members. Run by `cargo xtask page --browser`.
 //
-//   node browser.js PHALANX steer|story|catalog|sites [DIRECTORY]     PHALANX is the binary; screenshots go to DIRECTORY
+//   node browser.js PHALANX SCENARIO [DIRECTORY]     PHALANX is the binary; screenshots go to DIRECTORY
 //
 // The browser runs in the network namespace of member 1 and reaches nothing else.
 
@@ -11,6 +11,8 @@ import { mkdirSync, mkdtempSync, readFileSync, readdirSync, rmSync, writeFileSyn
 import process from "node:process";
 import * as catalog from "./catalog.js";
 import { Browser, sleep } from "./chromium.js";
+import * as questions from "./questions.js";
+import * as routed from "./routed.js";
 import * as sites from "./sites.js";
 import * as steer from "./steer.js";
 import * as story from "./story.js";
@@ -24,6 +26,8 @@ import * as story from "./story.js";
  * @property {(name: string, size: { width: number, height: number }, scheme: "light" | "dark") => Promise<void>} screenshot
  * @property {(...args: string[]) => string} phalanx runs the CLI in member 1's namespace
  */
+
+const SCENARIOS = { steer, story, catalog, sites, questions, sixty: questions.sixty, routed };
 
 /** The timeout for a whole scenario. */
 const LIMIT_MS = 180_000;
@@ -50,10 +54,25 @@ async function processOf(file) {
   throw new Error(`no process has the argument ${file}`);
 }
 
+/**
+ * Removes a directory, in which Chromium's child processes may still be writing its profile.
+ * @param {string} directory
+ */
+async function remove(directory) {
+  for (let tries = 1; ; tries++) {
+    try {
+      return rmSync(directory, { recursive: true, force: true });
+    } catch (error) {
+      if (tries === 20) throw error;
+      await sleep(250);
+    }
+  }
+}
+
 async function main() {
   const [, , program, which, directory] = process.argv;
-  assert(program && (which === "steer" || which === "story" || which === "catalog" || which === "sites"), "usage: node browser.js PHALANX steer|story|catalog|sites [DIRECTORY]");
-  const scenario = { steer, story, catalog, sites }[which];
+  const scenario = Object.entries(SCENARIOS).find(([name]) => name === which)?.[1];
+  assert(program && scenario, `usage: node browser.js PHALANX ${Object.keys(SCENARIOS).join("|")} [DIRECTORY]`);
   if (directory) mkdirSync(directory, { recursive: true });
   const files = mkdtempSync("/tmp/phalanx-page-");
   const env = { ...process.env, PHALANX_SOCKET: `${files}/lab/member1.sock`, SUDO_USER: "alice" };
@@ -62,7 +81,7 @@ async function main() {
   const limit = setTimeout(() => {
     console.error("the scenario timed out");
     for (const child of children) child.kill("SIGKILL");
-    process.exit(1);
+    void remove(files).finally(() => process.exit(1));
   }, LIMIT_MS);
   try {
     children.push("start" in scenario ? scenario.start(program, `${files}/lab`)
@@ -107,8 +126,7 @@ async function main() {
     // The lab stops its members, which removes the namespaces.
     for (const child of children) child.kill("SIGTERM");
     await Promise.all(children.map((child) => child.exitCode ?? child.signalCode ?? new Promise((done) => child.on("exit", done))));
-    // Chromium's child processes may still be writing its profile.
-    rmSync(files, { recursive: true, force: true, maxRetries: 10 });
+    await remove(files);
   }
 }
 

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
 import { mkdirSync, writeFileSync } from "node:fs";
 import process from "node:process";
-import { DESKTOP, PHONE } from "./chromium.js";
+import { DESKTOP, PHONE, sleep } from "./chromium.js";
 
 /**
  * @typedef {import('./chromium.js').Browser} Browser
@@ -13,12 +13,16 @@ import { DESKTOP, PHONE } from "./chromium.js";
 
 const [WRITER, READER] = ["secret-of-the-writer", "secret-of-the-reader"];
 
+/** The path of the member's file of tokens. */
+let tokens = "";
+
 /**
  * Starts a member in a network namespace of its own. The lab's members have no TLS.
  * @param {string} program
  * @param {string} directory
  */
 export function start(program, directory) {
+  tokens = `${directory}/tokens`;
   mkdirSync(directory, { recursive: true });
   writeFileSync(`${directory}/member1.toml`, `
     [member]
@@ -97,6 +101,23 @@ export async function run({ browser, screenshot, phalanx }) {
   await browser.until("#revision-list > :first-child", /10\.0\.1\.101 added/);
   await browser.click("#close");
   await natAndTakeover({ browser, screenshot, phalanx });
+  await revoke({ browser, screenshot, phalanx });
+}
+
+/**
+ * Revokes the token while a dialog is open.
+ * @param {Site} site
+ */
+async function revoke({ browser, phalanx }) {
+  await browser.click("#client-controls [data-verb=block]");
+  writeFileSync(tokens, `wall read-only ${READER}\n`);
+  phalanx("reload");
+  await browser.until("#token-error", /does not accept the token/);
+  await browser.click("#do");
+  await browser.until("#outcome", /^This member no longer accepts the token, so nothing was changed/);
+  await browser.click("#close");
+  await sleep(1000);
+  assert.match(await browser.text("body"), /^(?!.*header).*does not accept the token/);
 }
 
 /**
@@ -116,7 +137,7 @@ async function natAndTakeover({ browser, screenshot, phalanx }) {
   await browser.value("document.getElementById('close').click()");
 
   phalanx("service", "add", "ftp", "192.0.2.3:20000-20100", "--method", "l2", "--backend", "10.0.1.103", "--affinity", "client");
-  await browser.click("nav a[href='#explain']");
+  await browser.search("198.51.100.7");
   await browser.until("#service", /ftp \(tcp 192\.0\.2\.3:20000-20100\)/);
   assert.equal(await browser.value("document.getElementById('service-port-field').hidden"), true);
   for (const [id, value] of [["service", "tcp 192.0.2.3:"], ["client", "198.51.100.7:40000"], ["service-port", "20007"]]) {

@@ -6,6 +6,7 @@ import assert from "node:assert/strict";
 
 export const PHONE = { width: 360, height: 740 };
 export const DESKTOP = { width: 1280, height: 860 };
+export const LAPTOP = { width: 1440, height: 900 };
 export const WIDE = { width: 1920, height: 1080 };
 
 /** @param {number} ms */
@@ -139,6 +140,41 @@ export class Browser {
   async click(selector) {
     await this.until(selector, /./);
     await this.value(`document.querySelector(${JSON.stringify(selector)}).click()`);
+  }
+
+  /**
+   * Enters a client in the header's search, by keyboard.
+   * @param {string} client
+   */
+  async search(client) {
+    await this.value("document.getElementById('searched').focus()");
+    await this.call("Input.insertText", { text: client });
+    await this.press("Enter", "\r");
+  }
+
+  /**
+   * Submits the open dialog, and closes it when the action has succeeded with this outcome.
+   * @param {RegExp} outcome
+   */
+  async confirm(outcome) {
+    await this.click("#do");
+    await this.until("#outcome.good, #outcome.warn", outcome);
+    await this.click("#close");
+  }
+
+  /**
+   * Returns the addresses in tables that take more than one line.
+   * @returns {Promise<string[]>}
+   */
+  brokenAddresses() {
+    return this.value(`[...document.querySelectorAll("tbody th, tbody th *, .servers .state")].flatMap((cell) => [...cell.childNodes]).flatMap((node) => {
+      const found = node.nodeType === Node.TEXT_NODE && /\\S*\\d[.:]\\S*\\d\\S*/.exec(node.data);
+      if (!found) return [];
+      const range = new Range();
+      range.setStart(node, found.index);
+      range.setEnd(node, found.index + found[0].length);
+      return new Set([...range.getClientRects()].map(({ top }) => top)).size > 1 ? [found[0]] : [];
+    })`);
   }
 
   /**

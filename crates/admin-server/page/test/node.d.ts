@@ -16,11 +16,12 @@ declare module "node:assert/strict" {
 }
 
 declare module "node:fs" {
+  export function existsSync(path: string): boolean;
   export function mkdirSync(path: string, options: { recursive: boolean }): void;
   export function mkdtempSync(prefix: string): string;
   export function readFileSync(path: string | URL, encoding: "utf8"): string;
   export function readdirSync(path: string): string[];
-  export function rmSync(path: string, options: { recursive: boolean; force: boolean; maxRetries: number }): void;
+  export function rmSync(path: string, options?: { recursive: boolean; force: boolean }): void;
   export function writeFileSync(path: string, content: string | Uint8Array): void;
 }
 
@@ -58,4 +59,21 @@ declare module "node:net" {
   }
   export function connect(options: { path: string }): Socket;
   export function createServer(listener: (client: Socket) => void): { listen(port: number, host: string): void };
+}
+
+declare module "node:http" {
+  export class Agent {
+    constructor(options: { keepAlive: boolean });
+  }
+  export function createServer(
+    listener: (request: { socket: { localAddress: string } }, response: { statusCode: number; end(body: string): void }) => void,
+  ): { listen(port: number): void };
+  export function get(
+    options: { host: string; port: string; agent: Agent | false; signal: AbortSignal },
+    listener: (response: { resume(): void }) => void,
+  ): { on(event: "error", listener: () => void): void };
+}
+
+declare module "node:dgram" {
+  export function createSocket(kind: "udp6"): { send(text: string, port: number, host: string, sent: () => void): void };
 }

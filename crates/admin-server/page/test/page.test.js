@@ -4,8 +4,9 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { blockList } from "../blocks.js";
-import { connectionList, topClients } from "../clients.js";
+import { clientControls, connectionList, topClients } from "../clients.js";
 import { readOnlyNotice } from "../dialog.js";
+import { drainList } from "../drains.js";
 import { eventList } from "../events.js";
 import { serviceChoice } from "../explain.js";
 import { revisionList } from "../history.js";
@@ -13,7 +14,7 @@ import { memberTable } from "../members.js";
 import * as model from "../model.js";
 import * as actions from "../actions.js";
 import { clusterProblems, serviceProblems } from "../problems.js";
-import { serviceLink, serviceOf } from "../route.js";
+import { clientLink, clientOf, serviceLink, serviceOf } from "../route.js";
 import { backendList, serviceFacts } from "../service.js";
 import { serviceList } from "../services.js";
 import { trafficTiles } from "../traffic.js";
@@ -104,7 +105,7 @@ function problem(code, subject, severity = "warning") {
 const pages = (snapshot) => snapshot.services.map((one) => element("div", {}, ...serviceFacts(snapshot, one), ...backendList(snapshot, one)));
 
 /** @type {import('../members.js').Filter} */
-const ALL = { words: "", problemsOnly: false, order: "name", reverse: false, serviceOrder: "State", page: 0 };
+const ALL = { words: "", problemsOnly: false, order: "name", reverse: false, serviceOrder: "State", serviceReverse: false, page: 0 };
 
 /** @param {Tree[]} trees */
 const text = (trees) => textOf(element("div", {}, ...trees));
@@ -217,6 +218,9 @@ test("a large catalog shows only troubled backends, and can be sorted by traffic
   assert.deepEqual(all(list("State"), "li").map(textOf), ["10.0.2.3 down"]);
   const firstTwo = ["State", "Service", "Active", "Bytes/s in"].map((order) => all(list(order), "a").slice(0, 2).map(textOf).join());
   assert.deepEqual(firstTwo, ["s7,s0", "s0,s1", "s199,s198", "s50,s1"]);
+  const reversed = serviceList(snapshot({ services }), { ...ALL, serviceOrder: "Active", serviceReverse: true });
+  assert.deepEqual(all(reversed, "a").slice(0, 2).map(textOf), ["s0", "s1"]);
+  assert.deepEqual(all(reversed, "th").flatMap(({ attributes }) => attributes["aria-sort"] ?? []), ["ascending"]);
   const few = list("Active", services.slice(0, 3));
   assert.deepEqual([all(few, "li").length, all(few, "button").length, ...all(few, "a").map(textOf)], [9, 0, "s0", "s1", "s2"]);
 });
@@ -249,7 +253,7 @@ test("a service's usable backends are counted, and each backend shows why it is 
     service("fine", [drained, good]),
   ];
   assert.deepEqual(services.map(model.usableBackends).map(({ tone, text }) => `${tone} ${text}`),
-    ["bad 0 of 2 usable", "warn 1 of 2 usable", "warn 1 of 2 usable", "bad 0 of 1 usable", "good 1 of 2 usable"]);
+    ["bad 0 of 2 usable", "warn 1 of 2 usable", "warn 1 of 2 usable, 1 drained", "bad 0 of 1 usable, 1 drained", "idle 1 of 2 usable, 1 drained"]);
   assert.match(text(pages(snapshot({ services }))), /down since [0-9:]+ .* status 503 instead of 200 .* no check has passed yet .* ejected: handshakes fail .* spare, healthy/);
 });
 
@@ -298,9 +302,12 @@ test("connections name their backends and members, and say if some are missing",
   const connection = {
     protocol: "tcp", client: { address: "2001:db8::7", port: 9 }, service: web, backend: { address: "10.0.2.1" }, state: /** @type {const} */ ("half-open"), idle_ms: 2000, owner: 1, backup: null,
   };
-  const now = snapshot({ members: { members: [member(1, { name: "lb-a" })] } });
-  assert.match(text(connectionList(now, web, { connections: [connection], matched: 1500, coverage: COVERAGE })), /^Client .* \[2001:db8::7\]:9 web-1 half-open lb-a none 2 s The first 1 of 1,500 connections\.$/);
-  assert.match(text(connectionList(now, web, { connections: [], matched: 0, coverage: { ...COVERAGE, complete: false, missing: [2] } })), /may be missing: member 2 could not be asked/);
+  const now = snapshot({ services: [web], members: { members: [member(1, { name: "lb-a" })] } });
+  assert.match(text(connectionList(now, "service", { connections: [connection], matched: 1500, coverage: COVERAGE })), /^Client .* \[2001:db8::7\]:9 web-1 half-open lb-a none 2 s - The first 1 of 1,500 connections\.$/);
+  const ofClient = connectionList(now, "client", { connections: [{ ...connection, age_ms: 600_000 }], matched: 1, coverage: COVERAGE });
+  assert.match(text(ofClient), /:9 web web-1 half-open lb-a none 2 s 10 min Explain 1 connection\.$/);
+  assert.equal(all(ofClient, "button")[0]?.attributes["data-explain"], "tcp [2001:db8::7]:9 192.0.2.1:80");
+  assert.match(text(connectionList(now, "service", { connections: [], matched: 0, coverage: { ...COVERAGE, complete: false, missing: [2] } })), /may be missing: member 2 could not be asked/);
 });
 
 test("a top client can be blocked in its service or in all, and a block is cleared where it was set", () => {
@@ -311,6 +318,8 @@ test("a top client can be blocked in its service or in all, and a block is clear
   const now = snapshot({ status: { blocks } });
   assert.deepEqual(buttons(topClients(now, "web", top)), ["unblock undefined", "block web"]);
   assert.deepEqual(buttons(blockList(now, null)), ["unblock undefined", "unblock dns"]);
+  assert.deepEqual(blocks.flatMap(({ prefix }) => buttons(clientControls(now, prefix))), ["unblock undefined", "block undefined"]);
+  assert.deepEqual(actions.confirmation(now, { verb: "block", prefix: "p", service: undefined })?.fields, ["lasts", "author"]);
   assert.match(text(blockList(now, "web")), /^Blocked clients \(1\) 198\.51\.100\.0\/32 in all services Unblock block, set by alice .* expires in 2 h$/);
 
   const choice = { address: "", weight: "", deadline: "", lasts: "600000", author: "bob" };
@@ -334,7 +343,7 @@ test("64 members can be sorted, and filtered by text and by problems", () => {
   assert.deepEqual(flows, [...flows].sort((a, b) => b - a));
   assert.equal(ids({ words: "AMS active" }).length, 32);
   assert.deepEqual(ids({ problemsOnly: true }), [41]);
-  assert.deepEqual(ids({ words: "nowhere" }), []);
+  assert.equal(ids({ words: "web" }).length, 64, "a filter for the services leaves the members");
 });
 
 test("pending changes and transfers are shown", () => {
@@ -386,15 +395,17 @@ test("members and backends have the buttons that apply, and a read-only listener
 });
 
 test("a service's row has its backends' states, the troubled ones first, and its bytes in both directions", () => {
-  const backends = [backend("10.0.2.1", { name: "web1" }), backend("10.0.2.2", { drain: true }), backend("10.0.2.3", { health: "unhealthy" }), backend("10.0.2.4")];
+  const backends = [backend("10.0.2.1", { name: "web1", usage: usage(0, 0, { ...IDLE, connections_per_second: 250, bytes_per_second: 81_000 }) }),
+    backend("10.0.2.2", { drain: true }), backend("10.0.2.3", { health: "unhealthy" }), backend("10.0.2.4")];
   const rates = { ...IDLE, bytes_per_second: 1200, reply_bytes_per_second: 3_400_000 };
   const services = [service("web", backends, { usage: usage(20, 0, rates) })];
   const list = serviceList(snapshot({ services, problems: [problem("backend_handshakes_fail", { service: "web", backend: "10.0.2.4" }, "critical")] }), ALL);
+  const quiet = "5 active, 0 new/s, 0 B/s in";
   assert.deepEqual(all(list, "li").map(textOf),
-    ["10.0.2.3 down, 5 active", "10.0.2.4 healthy, with a problem, 5 active", "web1 healthy, 5 active", "10.0.2.2 drained, 5 active"]);
+    [`10.0.2.3 down ${quiet}`, `10.0.2.4 healthy, with a problem ${quiet}`, "web1 healthy 0 active, 250 new/s, 81 kB/s in", `10.0.2.2 drained ${quiet}`]);
   assert.match(text(list), /Bytes\/s in Bytes\/s out .* 1\.2 k 3\.4 M$/);
   const many = Array.from({ length: 60 }, (_, at) => backend(`10.0.2.${at}`));
-  assert.match(text(serviceList(snapshot({ services: [service("web", many)] }), ALL)), /10\.0\.2\.11 healthy, 5 active and 48 more/);
+  assert.match(text(serviceList(snapshot({ services: [service("web", many)] }), ALL)), /10\.0\.2\.11 healthy 5 active, 0 new\/s, 0 B\/s in and 48 more/);
 });
 
 test("drops are listed once, by their reason, and stand out only while they rise", () => {
@@ -667,4 +678,46 @@ test("the services of several sites that have a common name are one entry", () =
   assert.equal(model.problemFinder(now.problems)(web).length, 1);
   assert.match(serviceFacts(now, web).map(textOf).join(" "), /At a: web-a.*At b: web-b/);
   assert.match(backendList(now, web).map(textOf).join(" "), /Site/);
+});
+
+test("a host's problem belongs to the services in which it is down, and the filter finds them", () => {
+  const services = [service("web", [backend("10.0.2.1", { port: 80, health: "unhealthy" })]), service("ssh", [backend("10.0.2.1")]), service("dns", [backend("10.0.2.2")])];
+  const now = snapshot({ services, problems: [problem("backend_unhealthy", { backend: "10.0.2.1" })] });
+  assert.deepEqual(services.map((one) => /elsewhere/.test(text(serviceProblems(now, one)))), [false, true, true]);
+  for (const words of ["down", "backend_unhealthy"]) assert.deepEqual(all(serviceList(now, { ...ALL, words }), "a").map(textOf), ["web"]);
+});
+
+test("each drained site, member and host is named once", () => {
+  const drained = backend("10.0.2.1", { name: "app1", drain: true, overridden: OVERRIDE });
+  const others = [backend("10.0.2.2", { drain: true, ejected: true }), backend("10.0.2.3", { drain: true, removed: true }), backend("10.0.2.4", { drain: true, standby: true })];
+  const services = Array.from({ length: 60 }, (_, at) => service(`s${at}`, [drained, ...others, backend("10.0.2.5", { drain: at === 7 })]));
+  assert.deepEqual(drainList(snapshot({ services })).map(textOf),
+    ["Host 10.0.2.5 is drained in s7, by the configuration", "Host app1 (10.0.2.1) is drained in 60 services, by alice"]);
+  const members = { members: [member(1, { weight: 0 }), member(2, { weight: 0, overridden: OVERRIDE })] };
+  const status = { drained_sites: [{ site: "oslo", overridden: OVERRIDE }] };
+  assert.match(text(drainList(snapshot({ services, members, status }))), /^Site oslo is drained, by alice Member 2 is drained, by alice Host .* 1 more Host app1/);
+  assert.deepEqual(drainList(snapshot()), []);
+});
+
+test("a search takes an address with or without a port, or a prefix", () => {
+  for (const [entered = "", ...expected] of [
+    ["198.51.100.7", "198.51.100.7", "", "198.51.100.7/32"],
+    ["198.51.100.7:40000", "198.51.100.7", "40000", "198.51.100.7/32"],
+    ["198.51.100.0/24", "198.51.100.0", "", "198.51.100.0/24"],
+    ["2001:DB8::7", "2001:db8::7", "", "2001:db8::7/128"],
+    ["[2001:db8::7]:9", "2001:db8::7", "9", "2001:db8::7/128"],
+    ["2001:db8::/64", "2001:db8::", "", "2001:db8::/64"],
+    ["::ffff:198.51.100.7", "198.51.100.7", "", "198.51.100.7/32"],
+  ]) {
+    assert.deepEqual(Object.values(model.searched(entered)), expected);
+    assert.deepEqual([clientOf(clientLink(entered)), serviceOf(clientLink(entered))], [entered, null]);
+  }
+});
+
+test("the dialog says that a weight ends a drain", () => {
+  const now = snapshot({
+    services: [service("web", [backend("10.0.2.1", { drain: true }), backend("10.0.2.2")])], members: { members: [member(1, { weight: 0, overridden: OVERRIDE }), member(2)] },
+  });
+  const targets = [...["10.0.2.1", "10.0.2.2"].map((backend) => ({ service: "web", backend })), { member: 1 }, { member: 2 }];
+  assert.deepEqual(targets.map((target) => /ends the drain/.test(`${actions.confirmation(now, { verb: "weight", ...target })?.effects}`)), [true, false, true, false]);
 });

@@ -65,10 +65,10 @@ async function navigateByKeyboard(browser) {
   await sleep(5000);
   const scans = () => browser.value("performance.getEntriesByType('resource').filter(({ name }) => /v1.(top|connections)/.test(name)).length");
   assert.equal(await scans(), 2, "the page scans the flow tables once for each list");
-  await browser.value("document.getElementById('connection-client').focus()");
-  await browser.call("Input.insertText", { text: "nobody" });
-  await browser.press("Enter", "\r");
-  await browser.until("#connection-list", /^Not available: .*expected an address/);
+  await browser.search("nobody");
+  await browser.until("#client-connections", /^Not available: .*expected an address/);
+  assert.equal(await browser.text("#client-controls"), "", "only an address can be blocked");
+  await browser.value("history.back()");
 }
 
 /**

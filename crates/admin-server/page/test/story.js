@@ -40,7 +40,7 @@ async function checkEvents(browser, screenshot, phalanx) {
 
   await browser.until("#problems", /backend_unhealthy .*status 503 instead of 200.* web, since [0-9:]+ .* Remedy: Repair/);
   await browser.click("#problems a");
-  await browser.until("#backends", /1 of 3 usable .* down since [0-9:]+ [0-9.]+ ms .*status 503 instead of 200 .*drain, set by alice on member 1/);
+  await browser.until("#backends", /1 of 3 usable, 1 drained .* down since [0-9:]+ [0-9.]+ ms .*status 503 instead of 200 .*drain, set by alice on member 1/);
   await browser.until("#service-events", /status 503/);
   await screenshot("service-light", DESKTOP, "light");
   await screenshot("service-phone", PHONE, "dark");
@@ -57,6 +57,7 @@ async function checkEvents(browser, screenshot, phalanx) {
   await explainByKeyboard(browser, phalanx);
   await screenshot("explain-phone", PHONE, "light");
   await screenshot("explain-wide", WIDE, "light");
+  await browser.value("history.back()");
   await browser.until("#summary", /3 of 3 alive/);
 
   await browser.until("#silent", /No response from this member since [0-9:]+/);
@@ -72,7 +73,7 @@ async function checkEvents(browser, screenshot, phalanx) {
  * @param {Site["screenshot"]} screenshot
  */
 async function checkFirstScreen(browser, screenshot) {
-  await browser.until("#service-list", /(healthy, [0-9]+ active .*){3}/);
+  await browser.until("#service-list", /(healthy [0-9]+ active, .*){3}/);
   await screenshot("healthy-phone", PHONE, "light");
   await screenshot("healthy-light", DESKTOP, "light");
   const bottom = await browser.value("document.querySelector('#service-list li:last-child').getBoundingClientRect().bottom");
@@ -104,7 +105,8 @@ async function checkNames(browser) {
  * @param {(...args: string[]) => string} phalanx
  */
 async function explainByKeyboard(browser, phalanx) {
-  await browser.value("document.activeElement.blur()");
+  await browser.search("198.51.100.7");
+  await browser.until("#client-title:focus", /^Client 198\.51\.100\.7$/);
   let steps = 0;
   while ((await browser.value("document.activeElement.id")) !== "client") {
     await browser.press("Tab");
@@ -114,7 +116,6 @@ async function explainByKeyboard(browser, phalanx) {
   assert.equal(outline, "solid", "keyboard focus is visible");
   await browser.press("Enter", "\r");
   await browser.until("#explain-error", /^the client is not an address with a port/);
-  await browser.call("Input.insertText", { text: "198.51.100.7" });
   await browser.press("Tab");
   await browser.call("Input.insertText", { text: "40000" });
   await browser.press("Enter", "\r");
@@ -142,8 +143,8 @@ async function hide(browser) {
   await sleep(5000);
   assert.equal(await requestCount(), 0, "a hidden page must not poll");
   await setHidden(false);
-  await sleep(2500);
-  assert(await requestCount() > 0, "polling must resume when the page is visible");
+  // After a slow response, the page pauses for up to 10 s.
+  for (const end = Date.now() + 10_000; (await requestCount()) === 0; await sleep(100)) assert(Date.now() < end, "polling must resume when the page is visible");
   console.log("ok   a hidden page does not poll, and resumes when visible");
 }
 

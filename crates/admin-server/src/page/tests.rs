@@ -10,7 +10,7 @@ use crate::router;
 use crate::tests::read_only;
 
 /// The limit on the total size of the page's files.
-const MAX_BYTES: usize = 160_000;
+const MAX_BYTES: usize = 170_000;
 
 /// Requests `path` with this `Accept` header.
 async fn get(path: &str, accept: Option<&str>) -> Response {

@@ -106,7 +106,9 @@ fn failed_backends(
                 backend: backend.key(),
                 label: backend.label(),
                 is_drained: backend.effective_weight() == 0,
-                denies_role: role_check.is_some_and(BackendCheck::is_denied),
+                // That includes a promoted server, until it has passed `rise` checks.
+                denies_role: denied_at.is_some()
+                    && role_check.and_then(|check| check.last_failure_at) == denied_at,
                 reason: check
                     .and_then(|check| check.reason())
                     .unwrap_or_else(|| "no check has passed yet".to_owned()),

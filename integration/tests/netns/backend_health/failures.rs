@@ -278,7 +278,9 @@ fn second_primary_is_reported_and_by_default_gets_no_connection() {
 #[test]
 fn switchover_is_a_change_of_roles_and_its_wait_is_in_the_connection_log() {
     let mut site = site(2, false);
-    let text = services(&site, "primary_only = true\nlog_connections = true", "", QUICK);
+    // The promoted server passes checks for a while before it is healthy.
+    let checks = QUICK.replace("rise = 1", "rise = 8");
+    let text = services(&site, "primary_only = true\nlog_connections = true", "", &checks);
     site.start(&text);
     until_health(&site, ["healthy", "unhealthy"]);
     let status = site.run_ok(1, &["status"]);

@@ -120,6 +120,8 @@ pub(super) async fn explain_flow(handle: &MemberHandle, flow: FlowQuery) -> Expl
     if let Some(backend) = recorded.filter(|_| !held.contains_key(&handle.local)) {
         explain.verdict.push_str(&format!("; the recorded backend is {backend}"));
     }
+    let idle_times = held.values().map(|held| held.idle_ms);
+    explain.verdict.extend(explain_decision::idle_remark(idle_times));
     if !held.is_empty() && held.values().all(|held| held.dormant) {
         let or_gone = if service.is_some_and(|service| service.method == Method::Snat) {
             ", or its server seems to have closed it"

@@ -198,6 +198,16 @@ fn describe_action(
     }
 }
 
+/// Returns a remark if the holders' idle times differ so much that the longer one would mislead.
+pub(super) fn idle_remark(idle_ms: impl Iterator<Item = u32> + Clone) -> Option<String> {
+    const MISLEADING_MS: u32 = 5_000;
+    let (least, most) = (idle_ms.clone().min()?, idle_ms.max()?);
+    (most - least > MISLEADING_MS).then(|| {
+        let idle = phalanx_admin::rough_duration(least.into());
+        format!("; the flow has been idle for at most {idle}, because each holder counts only the packets that it sees")
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -379,5 +389,12 @@ mod tests {
         assert!(text(refused).starts_with("the client is not in the service's allowed_sources"));
         assert!(text("tcp 10.0.1.9 8443 10.9.0.1 40000").contains("its source to 192.0.2.1:443"));
         assert!(text("tcp 10.0.1.9 8444 10.9.0.1 40000").ends_with("passed to the kernel"));
+    }
+
+    #[test]
+    fn idle_time_is_the_least_of_the_holders() {
+        let remark = |idle_ms: &[u32]| idle_remark(idle_ms.iter().copied());
+        assert!(remark(&[213_000, 2_000]).is_some_and(|text| text.contains("at most 2s")));
+        assert_eq!([remark(&[]), remark(&[213_000]), remark(&[3_000, 2_000])], [None, None, None]);
     }
 }

@@ -53,7 +53,7 @@ export function clientControls(snapshot, prefix) {
  * @param {import('./api').Connections} answer
  */
 export function connectionList(snapshot, page, { connections, matched, coverage }) {
-  if (connections.length === 0) return [...gap(snapshot, coverage), element("p", { class: "none" }, "No matching connections.")];
+  if (connections.length === 0) return [...gap(snapshot, coverage), element("p", { class: "none" }, "No matching connections in the selected state. Short connections are listed as closed.")];
   const rows = connections.map(({ protocol, client, service, backend, closed, state, idle_ms, age_ms, owner, backup }) => {
     const key = model.backendKey(backend);
     const name = model.serviceNamed(snapshot, service.name)?.backends.find((one) => model.backendKey(one) === key)?.name;

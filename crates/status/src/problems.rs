@@ -258,7 +258,11 @@ fn follow(now: Instant, tracked: &mut Vec<Tracked>, conditions: Vec<Condition>) 
             false
         });
     }
-    tracked.extend(rest.into_iter().map(|condition| Tracked::new(now, condition)));
+    let began_ms = successors::beginnings(tracked);
+    tracked.extend(rest.into_iter().map(|condition| {
+        let new = Tracked::new(now, condition);
+        Tracked { since_ms: began_ms(&new.condition).unwrap_or(new.since_ms), ..new }
+    }));
 }
 
 impl Detector {

@@ -43,13 +43,28 @@ impl Successors {
 
     /// Returns the state of the condition that continues `ended` in the other form, if there is one.
     pub(super) fn of(&self, ended: &Condition) -> Option<Successor> {
-        let (host, form) = host_of(ended)?;
-        let other = match form {
-            Form::Host => Form::Backend,
-            Form::Backend => Form::Host,
-        };
-        self.0.get(&(ended.code, host, other)).copied()
+        self.0.get(&other_form(ended)?).copied()
     }
+}
+
+/// Returns a function that tells since when the ended problem that a new condition replaces has lasted.
+pub(super) fn beginnings(tracked: &[Tracked]) -> impl Fn(&Condition) -> Option<u64> + use<> {
+    let mut found = BTreeMap::new();
+    for one in tracked.iter().filter(|one| one.absent_since.is_some() && one.logged.is_some()) {
+        let Some((host, form)) = host_of(&one.condition) else { continue };
+        let earliest = found.entry((one.condition.code, host, form)).or_insert(one.since_ms);
+        *earliest = one.since_ms.min(*earliest);
+    }
+    move |new| found.get(&other_form(new)?).copied()
+}
+
+fn other_form(condition: &Condition) -> Option<(Code, IpAddr, Form)> {
+    let (host, form) = host_of(condition)?;
+    let other = match form {
+        Form::Host => Form::Backend,
+        Form::Backend => Form::Host,
+    };
+    Some((condition.code, host, other))
 }
 
 fn host_of(Condition { subject, .. }: &Condition) -> Option<(IpAddr, Form)> {

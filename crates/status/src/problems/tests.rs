@@ -218,6 +218,20 @@ fn problems_of_a_host_and_of_its_backends_replace_each_other_without_an_end() {
 }
 
 #[test]
+fn problem_that_replaces_another_keeps_its_age() {
+    for (first, second, is_as_old) in [("host", "web", true), ("web", "host", true), ("web", "api", false)] {
+        let problems = Problems::default();
+        let reporter = problems.reporter();
+        let [before, after] = [first, second].map(|name| {
+            std::thread::sleep(Duration::from_millis(5));
+            reporter.report(Instant::now(), [unhealthy(name).at_once()]);
+            lock(&reporter.detector.tracked).last().map(|one| one.since_ms)
+        });
+        assert_eq!(before == after, is_as_old, "{first} and {second}");
+    }
+}
+
+#[test]
 fn problem_whose_fault_remains_is_not_called_resolved() {
     let problems = Problems::default();
     let reporter = problems.reporter();

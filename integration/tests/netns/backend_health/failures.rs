@@ -280,7 +280,14 @@ fn switchover_is_a_change_of_roles_and_its_wait_is_in_the_connection_log() {
     let mut site = site(2, false);
     // The promoted server passes checks for a while before it is healthy.
     let checks = QUICK.replace("rise = 1", "rise = 8");
-    let text = services(&site, "primary_only = true\nlog_connections = true", "", &checks);
+    let dead = site.directory.path().join("dead").display().to_string();
+    let text = services(
+        &site,
+        "primary_only = true\nlog_connections = true",
+        &format!("test -e {dead}-$PHALANX_BACKEND && exec sleep 60;"),
+        &checks,
+    )
+    .replace("20s", "1s");
     site.start(&text);
     until_health(&site, ["healthy", "unhealthy"]);
     let status = site.run_ok(1, &["status"]);
@@ -316,6 +323,9 @@ fn switchover_is_a_change_of_roles_and_its_wait_is_in_the_connection_log() {
     let events = events();
     assert!(events.contains(&format!("{new} now has the primary's role")), "{events}");
     assert!(!events.contains("has ended") && !events.contains("is unhealthy"), "{events}");
+
+    std::fs::write(format!("{dead}-{}", site.backend_address(1)), "").expect("the file");
+    until("the replica is down", || !site.run_ok(1, &["status"]).contains("lack their service's role"));
 }
 
 #[test]

@@ -11,7 +11,7 @@ use phalanx_forwarder::counters::OUTCOME_NAMES;
 use phalanx_forwarder::{BackendKey, Counters, Drop, Totals, Traffic};
 use phalanx_status::{ClusterTotals, Counts};
 
-use super::services::{removed, source_use};
+use super::services::{lacking_roles, removed, source_use};
 use super::takeover::takeover;
 use super::traffic::by_backend;
 use super::{Source, Status, liveness_name, lock};
@@ -176,9 +176,7 @@ impl Source {
         let owned = count.counts.share(&[]);
         let traffic = by_backend(totals);
         let handshakes = lock(&self.queries.handshakes.ledger).totals();
-        let expected = phalanx_verdicts::expected_failures(&status.services, |service, backend| {
-            status.health.get(service.key(), service.backend_id(backend))
-        });
+        let expected = lacking_roles(status, &self.member.shared.checks.statuses());
         let mut samples = Vec::new();
         let mut push = |metric, labels: &[&str], value| samples.push(Sample::new(metric, labels, value));
         for service in status.services.iter() {

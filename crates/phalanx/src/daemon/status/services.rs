@@ -153,9 +153,7 @@ impl Source {
         let vips = self.member.shared.advertiser.current();
         let traffic = self.queries.traffic.meter.read(self.member.forwarder.traffic());
         let sources = totals.map(|totals| source_use(&status, totals.backends())).unwrap_or_default();
-        let expected = expected_failures(&status.services, |service, backend| {
-            status.health.get(service.key(), service.backend_id(backend))
-        });
+        let expected = lacking_roles(&status, &self.member.shared.checks.statuses());
         let unreachable = self.queries.sites.unreachable();
         let backend_sites = BackendSites::new(&status.all_sites.services);
         let names: HashSet<&str> = status.all_sites.services.iter().map(|service| &*service.name).collect();
@@ -245,4 +243,17 @@ pub(super) fn removed(service: &ServiceSpec, flows: &BackendFlows) -> Vec<(Backe
         .collect();
     removed.sort_unstable();
     removed
+}
+
+/// Returns the backends that are unhealthy only because of their role. One that has stopped denying it, and does not pass, is down.
+pub(super) fn lacking_roles(status: &Status, checks: &[BackendCheck]) -> HashSet<(ServiceKey, BackendKey)> {
+    let mut expected = expected_failures(&status.services, |service, backend| {
+        status.health.get(service.key(), service.backend_id(backend))
+    });
+    for check in
+        checks.iter().filter(|check| check.last_denial_at.is_some_and(|at| check.last_failure_at != Some(at)))
+    {
+        expected.remove(&(check.service, BackendKey::of(&check.backend)));
+    }
+    expected
 }

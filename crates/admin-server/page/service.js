@@ -33,16 +33,16 @@ export function serviceFacts(snapshot, service) {
  * @param {model.ServiceStatus} service
  */
 export function backendList(snapshot, service) {
-  const rows = model.backendRows(service, model.problemFinder(snapshot.problems)(service));
+  const problems = model.problemFinder(snapshot.problems)(service);
+  const rows = model.backendRows(service, problems);
   const folded = rows.slice(BACKENDS_SHOWN);
   const troubled = folded.filter(({ state }) => model.hasProblem(state.tone)).length;
   const mayAdd = service.source === "api" && service.active_members === undefined;
-  const usable = model.usableBackends(service);
-  if (model.problemFinder(snapshot.problems)(service).some(({ code }) => code === "several_primaries")) Object.assign(usable, { tone: "bad", text: "several primaries" });
+  const hasRivals = problems.some(({ code }) => code === "several_primaries");
   const imbalance = model.imbalance(service);
   const mayRebalance = imbalance !== null && service.affinity_timeout_ms === undefined;
   return [
-    element("div", { class: "heading" }, element("h3", {}, "Backends"), badge(usable), imbalance !== null && badge(imbalance),
+    element("div", { class: "heading" }, element("h3", {}, "Backends"), badge(hasRivals ? { tone: "bad", text: "several primaries" } : model.usableBackends(service)), imbalance !== null && badge(imbalance),
       (mayAdd || mayRebalance) && element("span", { class: "controls" },
         mayRebalance && actionButton(service.name, { "data-service": service.name }, "rebalance"),
         mayAdd && actionButton(`to ${service.name}`, { "data-service": service.name }, "add"))),

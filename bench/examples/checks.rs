@@ -20,7 +20,7 @@ use clap::Parser;
 use phalanx_integration::{Daemons, KillOnDrop, SiteDirectory};
 use phalanx_lab::metrics;
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::{Address, Veth, prepare_xdp_peer};
+use phalanx_linux::{Address, Veth, prepare_xdp_peer};
 
 /// The time limit for a daemon's start.
 const START_WITHIN: Duration = Duration::from_secs(120);

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 use phalanx_lab::netns::Netns;
 use phalanx_lab::network::{Host, INTERFACE, SERVICE_PORT, World};
-use phalanx_netlink::classic_bpf::{JEQ, LD_H_ABS, RET};
-use phalanx_netlink::{Address, BpfFilter, BpfInstruction};
+use phalanx_linux::classic_bpf::{JEQ, LD_H_ABS, RET};
+use phalanx_linux::{Address, BpfFilter, BpfInstruction};
 
 use super::frames::{self, Arrival, Script};
 use super::sockets::{Capture, Sender};

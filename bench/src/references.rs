@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use phalanx_lab::network::{INTERFACE, SERVICE_PORT, World};
-use phalanx_netlink::{NextHop, Route};
+use phalanx_linux::{NextHop, Route};
 
 use super::frames::CLIENTS;
 use super::generator::Generator;

@@ -5,7 +5,7 @@ use std::os::fd::{AsFd as _, OwnedFd};
 
 use phalanx_forwarder::ForwarderKind;
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::{Address, Veth, prepare_xdp_peer};
+use phalanx_linux::{Address, Veth, prepare_xdp_peer};
 
 use crate::{forwarder, ip};
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use aya::programs::loaded_programs;
 use phalanx_forwarder::ForwarderKind;
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::{Netlink, Tcx};
+use phalanx_linux::{Netlink, Tcx};
 
 /// The line of `[forwarder]` for a small flow table. tc and XDP allocate the whole table when a member starts.
 pub const SMALL_TABLE: &str = "max_flows = 65536";

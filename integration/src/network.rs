@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use phalanx_forwarder::ForwarderKind;
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::{BpfInstruction, LoadedProgram, Tcx, TcxLink, switch_offloads_off};
+use phalanx_linux::{BpfInstruction, LoadedProgram, Tcx, TcxLink, switch_offloads_off};
 
 use crate::builder::{self, MTU, add_address, bridge, cable, host, prepare_for_xdp};
 use crate::{forwarder, ip, stdout_of};

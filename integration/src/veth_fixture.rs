@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_forwarder::Counters;
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::{Address, Mac, NextHop, Route, Veth};
+use phalanx_linux::{Address, Mac, NextHop, Route, Veth};
 use phalanx_testkit::conformance::Emitted;
 use phalanx_testkit::conformance::frames::{OUR_MAC, ROUTER_MAC};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};

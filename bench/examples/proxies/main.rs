@@ -15,7 +15,7 @@ use phalanx_integration::clients::{POOL_INTERVAL, PORT, Server, Traffic, is_serv
 use phalanx_integration::network::{Family, Network, attach_accepting_program};
 use phalanx_integration::{directory, ip, nft, output, until};
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::TcxLink;
+use phalanx_linux::TcxLink;
 use tempfile::TempDir;
 
 use crate::processes::Proxy;

@@ -23,7 +23,7 @@ use phalanx_forwarder::{
     FlowTable as _, Forwarder as _, NatReply, Plan, PlanBackend, PlanMember, Slots, Upserted,
 };
 use phalanx_forwarder_xdp::{Config as ForwarderConfig, XdpForwarder};
-use phalanx_netlink::{Address, Mac, Netlink, NextHop, Route, Veth};
+use phalanx_linux::{Address, Mac, Netlink, NextHop, Route, Veth};
 use phalanx_testkit::conformance::frames::{OUR_MAC, ROUTER_MAC};
 use phalanx_testkit::conformance::world::{OUR_ADDRESS, World, backends, ip};
 
@@ -302,7 +302,7 @@ fn create_veth_pairs() -> Result<Vec<(u32, u32)>> {
         })?;
         // Offloads would put the forwarder on the tc hook.
         for end in [&near, &far] {
-            phalanx_netlink::prepare_xdp_peer(end)?;
+            phalanx_linux::prepare_xdp_peer(end)?;
         }
         let (near, far) = (netlink.link(&near)?.index, netlink.link(&far)?.index);
         netlink.set_mtu(far, MTU)?;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use phalanx_config::{AddressRole, Config, PeerAddress, Placement, ServiceSpec, unlimited_arp_note};
-use phalanx_netlink::{Family, Mac, Netlink};
+use phalanx_linux::{Family, Mac, Netlink};
 
 use crate::l2_announcer::{AddressProbe, senders_of_hellos};
 use crate::{Advertiser, ArpBudget, Placements, hooks};
@@ -149,7 +149,7 @@ impl AddressCheck {
         Ok(())
     }
 
-    fn read_neighbours(&mut self, netlink: &mut Netlink) -> phalanx_netlink::Result<()> {
+    fn read_neighbours(&mut self, netlink: &mut Netlink) -> phalanx_linux::Result<()> {
         for entry in netlink.neighbours()? {
             if let Some(mac) = entry.usable_mac() {
                 self.survey.hosts.entry(entry.address).or_default().insert(mac);

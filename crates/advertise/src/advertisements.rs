@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use phalanx_admin::{Announcement, PlannedWithdrawal, VipStatus};
 use phalanx_config::{AddressRole, Placement};
-use phalanx_fitness::routers::{RouterPath, RouterState};
+use phalanx_decisions::member::fitness::routers::{RouterPath, RouterState};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_status::named;

@@ -15,25 +15,23 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use phalanx_config::{Config, EffectiveServices, Placements};
+use phalanx_decisions::backends::HealthTable;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
-use phalanx_membership::{ClusterView, MemberView};
-use phalanx_membership::{Digest, View};
-use phalanx_netlink::Waker;
+use phalanx_linux::Waker;
+use phalanx_membership::{ClusterView, Digest, MemberView, View};
 use phalanx_status::{Readiness, Reporter, lock};
-use phalanx_verdicts::HealthTable;
 use tokio::sync::watch;
 
 use crate::advertisements::Advertisements;
 use crate::backend_monitor::{BackendMonitor, Watched};
 use crate::evaluator::{Evaluator, Inputs, gateways, service_digests, sources};
-use crate::handicap;
 use crate::hook_state::HookOffer;
 use crate::router_evidence::RouterTests;
 use crate::trackers::PriorityChange;
 use crate::vip_offer::{Member, Offer};
 use crate::vip_state::{Link, Peerings};
-use crate::{ArpBudget, BetterServed, Fitness, OwnServer, hooks};
+use crate::{ArpBudget, BetterServed, Fitness, OwnServer, handicap, hooks};
 
 /// The interval at which the drivers poll, which equals the refresh interval of the status.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);

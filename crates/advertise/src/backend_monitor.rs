@@ -7,9 +7,9 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use phalanx_config::{AllDown, BackendSpec, ServiceSpec};
+use phalanx_decisions::backends::Health;
 use phalanx_flow::BackendId;
 use phalanx_forwarder::ServiceKey;
-use phalanx_verdicts::Health;
 
 /// How long no member must have reported an open connection before a service counts as idle. Members count once per
 /// second, and connections move between them.

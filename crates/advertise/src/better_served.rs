@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use phalanx_config::{AllDown, BackendSpec, ServiceSpec};
+use phalanx_decisions::backends::HealthTable;
 use phalanx_flow::MemberId;
-use phalanx_verdicts::HealthTable;
 
 use crate::vip_offer::Member;
 
@@ -154,9 +154,9 @@ mod tests {
                 let one = service(&drained).with_port(port);
                 for (backend, state) in one.backends.iter().zip(states.chars()) {
                     let result = match state {
-                        'x' => phalanx_verdicts::Health::Unhealthy,
-                        '?' => phalanx_verdicts::Health::Starting,
-                        _ => phalanx_verdicts::Health::Healthy,
+                        'x' => phalanx_decisions::backends::Health::Unhealthy,
+                        '?' => phalanx_decisions::backends::Health::Starting,
+                        _ => phalanx_decisions::backends::Health::Healthy,
                     };
                     results.push((one.key(), one.backend_id(backend), result));
                 }

@@ -13,8 +13,8 @@ use anyhow::Context as _;
 use phalanx_config::{Config, Seed, ServiceSpec};
 use phalanx_flow::decide::Outcome;
 use phalanx_forwarder::Forwarder;
+use phalanx_linux::{DiscoverySocket, EthernetSocket, Family, Hop, Link, Lookup, Netlink, RouteKind};
 use phalanx_membership::Sign;
-use phalanx_netlink::{DiscoverySocket, EthernetSocket, Family, Hop, Link, Lookup, Netlink, RouteKind};
 
 use crate::bgp_speaker::has_installed_default_route;
 use crate::l2_announcer::hello_frame::{self, Hello};

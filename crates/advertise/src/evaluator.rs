@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use phalanx_config::{Placement, PoolAdvertising, ServiceSpec};
-use phalanx_fitness::routers::RouterPath;
+use phalanx_decisions::member::fitness::routers::RouterPath;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_membership::Digest;

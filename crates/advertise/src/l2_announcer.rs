@@ -16,8 +16,8 @@ use std::thread::JoinHandle;
 
 use phalanx_config::Config;
 use phalanx_host::{OwnServers, PeerBonds};
+use phalanx_linux::{DiscoveryPacket, Family, Waker};
 use phalanx_membership::{KeyRing, View};
-use phalanx_netlink::{DiscoveryPacket, Family, Waker};
 use phalanx_status::Problems;
 
 use crate::Advertiser;

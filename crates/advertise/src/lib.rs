@@ -51,7 +51,7 @@ pub use member_servers::{OwnServer, ServerOffer};
 pub use open_connections::watch_connections;
 pub use phalanx_bgp::Shutdown;
 pub use phalanx_config::{Placements, Restriction};
-pub use phalanx_verdicts::ServerState;
+pub use phalanx_decisions::backends::ServerState;
 pub use pinger::{PingRoute, Pinger};
 pub use routes::{Routes, WITHDRAWN_FOR};
 pub use trackers::Trackers;

@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use phalanx_decisions::backends::ServerState;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_membership::Digest;
-use phalanx_verdicts::ServerState;
 use serde::{Deserialize, Serialize};
 
 use crate::takeover_delay::Delayed;

@@ -4,8 +4,8 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Instant;
 
-use phalanx_fitness::prober::{Pace, PingPath, Prober, Round};
-use phalanx_netlink::{EthernetSocket, Family, Mac};
+use phalanx_decisions::member::fitness::prober::{Pace, PingPath, Prober, Round};
+use phalanx_linux::{EthernetSocket, Family, Mac};
 
 use crate::Ping;
 

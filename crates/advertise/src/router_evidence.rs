@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use phalanx_fitness::routers::{RouterPath, RouterState, RouterTest, SitePings, VipPings};
+use phalanx_decisions::member::fitness::routers::{RouterPath, RouterState, RouterTest, SitePings, VipPings};
 use phalanx_flow::MemberId;
 
 use crate::advertisements::Advertisement;

@@ -13,15 +13,15 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use phalanx_admin::Announcement;
+use phalanx_config::Config;
 use phalanx_flow::MemberId;
-use phalanx_netlink::{Netlink, NextHop, Route, Tun};
+use phalanx_linux::{Netlink, NextHop, Route, Tun};
+use phalanx_status::{Code, Problems, Reporter, Severity, condition, lock};
 
 use crate::address_events::AddressEvents;
 use crate::advertisements::Advertisements;
 use crate::advertiser::{Advertiser, POLL_INTERVAL, UNUSED_VIP};
 use crate::vip_state::Reason;
-use phalanx_config::Config;
-use phalanx_status::{Code, Problems, Reporter, Severity, condition, lock};
 
 /// The route protocol number by which routing daemons recognize the routes. It is unassigned in
 /// `/etc/iproute2/rt_protos`.
@@ -64,7 +64,7 @@ struct Table {
 
 impl Routes {
     /// Creates the device, without any routes yet. Returns `None` unless `member.route_table` is set.
-    pub fn open(config: &Config, problems: Problems) -> phalanx_netlink::Result<Option<Self>> {
+    pub fn open(config: &Config, problems: Problems) -> phalanx_linux::Result<Option<Self>> {
         let Some(table) = config.member.route_table else { return Ok(None) };
         let table = Table {
             member: config.member.id,
@@ -202,7 +202,7 @@ impl Table {
     }
 
     /// Returns the device's index. Recreates the device if it was removed, and sets it up if it is down.
-    fn device(&mut self) -> phalanx_netlink::Result<u32> {
+    fn device(&mut self) -> phalanx_linux::Result<u32> {
         let link = match self.netlink.link(self.device.name()) {
             Err(error) if error.is_not_found() => {
                 self.device = Tun::open(DEVICE)?;

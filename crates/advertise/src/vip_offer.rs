@@ -7,18 +7,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use phalanx_fitness::routers::{RouterState, RouterTest};
+use phalanx_decisions::member::fitness::routers::{RouterState, RouterTest};
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::ServiceKey;
 use phalanx_membership::{Digest, MAX_EXCEPTIONS, MemberState, MemberView, OfferSummary};
 use serde::{Deserialize, Serialize};
 
-use crate::Fitness;
-use crate::ServerState;
 use crate::hook_state::HookOffer;
 use crate::member_servers::{Claim, ServerOffer};
 use crate::router_evidence::RouterTests;
+use crate::{Fitness, ServerState};
 
 /// The VIPs that one member can advertise. This is a wire format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -16,7 +16,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use phalanx_bgp::Families;
-use phalanx_fitness::routers::RouterPath;
+use phalanx_decisions::member::fitness::routers::RouterPath;
 use phalanx_flow::MemberId;
 use phalanx_status::named;
 

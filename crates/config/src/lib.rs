@@ -27,7 +27,7 @@ mod syntax;
 #[cfg(test)]
 extern crate self as phalanx_config;
 #[cfg(test)]
-#[path = "../../testkit/src/config.rs"]
+#[path = "../../../testkit/src/config.rs"]
 #[allow(unreachable_pub, reason = "the file is public in the testkit")]
 mod fixtures;
 pub mod init;

@@ -32,7 +32,7 @@ const LEVELS: [(&str, &str); 14] = [
 ];
 
 /// The crates in this program that log, by their target names.
-const CRATES: [&str; 47] = [
+const CRATES: [&str; 46] = [
     "aya",
     "aya_obj",
     "h2",
@@ -53,6 +53,7 @@ const CRATES: [&str; 47] = [
     "phalanx_catalog",
     "phalanx_config",
     "phalanx_control",
+    "phalanx_decisions",
     "phalanx_flow",
     "phalanx_forwarder",
     "phalanx_forwarder_rawsock",
@@ -61,14 +62,12 @@ const CRATES: [&str; 47] = [
     "phalanx_host",
     "phalanx_integration",
     "phalanx_kubernetes",
+    "phalanx_linux",
     "phalanx_membership",
-    "phalanx_netlink",
-    "phalanx_policy",
     "phalanx_replication",
     "phalanx_services",
     "phalanx_sim",
     "phalanx_status",
-    "phalanx_verdicts",
     "quinn",
     "quinn_proto",
     "quinn_udp",

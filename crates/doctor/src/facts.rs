@@ -8,11 +8,11 @@ use std::time::Duration;
 use phalanx_admin::{BgpPeering, ClusterProblem, Code, VipStatus};
 use phalanx_advertise::ArpBudget;
 use phalanx_config::{BackendSpec, Config, ServiceSpec};
+use phalanx_decisions::backends::BackendCheck;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
+use phalanx_linux::Netlink;
 use phalanx_membership::{GossipPath, MemberView};
-use phalanx_netlink::Netlink;
-use phalanx_verdicts::BackendCheck;
 use serde::{Deserialize, Serialize};
 
 /// The state of one member.

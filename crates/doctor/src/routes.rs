@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use phalanx_netlink::{Address, Hop, Link, Lookup, Mac, Netlink, RouteKind};
+use phalanx_linux::{Address, Hop, Link, Lookup, Mac, Netlink, RouteKind};
 
 /// The kernel's routes and neighbours, and a snapshot of its interfaces.
 pub(crate) struct Routes {
@@ -12,7 +12,7 @@ pub(crate) struct Routes {
 }
 
 impl Routes {
-    pub(crate) fn open() -> phalanx_netlink::Result<Self> {
+    pub(crate) fn open() -> phalanx_linux::Result<Self> {
         let mut netlink = Netlink::open()?;
         Ok(Self { links: netlink.links()?, addresses: netlink.addresses()?, netlink })
     }

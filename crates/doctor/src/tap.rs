@@ -4,7 +4,7 @@ use std::io::{self, Read as _};
 use std::net::IpAddr;
 
 use phalanx_flow::key::{ICMP, ICMPV6, TCP, UDP};
-use phalanx_netlink::classic_bpf::{JEQ, LD_B_ABS, LD_H_ABS, LD_W_ABS, RET};
+use phalanx_linux::classic_bpf::{JEQ, LD_B_ABS, LD_H_ABS, LD_W_ABS, RET};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
 use crate::packets::{Label, header_bytes};
@@ -115,7 +115,7 @@ impl Tap {
     /// Receives on all interfaces and on the ports of bridges, before their tc programs.
     pub(crate) fn before_forwarder(selector: &Selector) -> io::Result<Self> {
         let tap = Self::open(Domain::PACKET, Type::DGRAM, (libc::ETH_P_ALL as u16).to_be().into(), selector)?;
-        phalanx_netlink::set_option(&tap.0, libc::SOL_PACKET, PACKET_IGNORE_OUTGOING, &1_i32)?;
+        phalanx_linux::set_option(&tap.0, libc::SOL_PACKET, PACKET_IGNORE_OUTGOING, &1_i32)?;
         Ok(tap)
     }
 

@@ -6,7 +6,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use phalanx_flow::MemberId;
-use phalanx_netlink::{FrameSender, Mac};
+use phalanx_linux::{FrameSender, Mac};
 use serde::{Deserialize, Serialize};
 
 use crate::tap::{Selector, Tap};

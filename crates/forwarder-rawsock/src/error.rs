@@ -31,7 +31,7 @@ pub enum StartError {
     },
     /// A NIC merges packets irreversibly (LRO), and that could not be turned off.
     #[error(transparent)]
-    LargeReceive(#[from] phalanx_netlink::LroError),
+    LargeReceive(#[from] phalanx_linux::LroError),
     /// The forwarding plan gives the local member an address other than the data address.
     #[error("internal error: the data address {0} differs from this member's address in the forwarding plan")]
     OtherAddress(IpAddr),
@@ -62,7 +62,7 @@ pub enum StartError {
         /// The interface.
         name: String,
         /// The kernel's error.
-        source: phalanx_netlink::Error,
+        source: phalanx_linux::Error,
     },
 }
 

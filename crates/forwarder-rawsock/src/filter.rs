@@ -13,8 +13,8 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use phalanx_forwarder::firewall::Marks;
 use phalanx_forwarder::{NextHops, Plan};
-use phalanx_netlink::BpfInstruction;
-use phalanx_netlink::classic_bpf::{
+use phalanx_linux::BpfInstruction;
+use phalanx_linux::classic_bpf::{
     JEQ, JGE, JGT, JSET, JUMP, LD_B_ABS, LD_B_IND, LD_H_ABS, LD_H_IND, LD_MEM, LD_W_ABS, LD_W_IND, LDX_IMM,
     LDX_MSH, MARK, RET, ST_MEM,
 };

@@ -19,7 +19,7 @@ use phalanx_forwarder::engine::{Batch, CompiledPlan};
 use phalanx_forwarder::firewall::{Answers, Marks, Refusals};
 use phalanx_forwarder::rewrite::Offload;
 use phalanx_forwarder::{Counters, Drop as Reason, ServiceKey};
-use phalanx_netlink::{LOOPBACK, MarkedSender, restore_duplicate};
+use phalanx_linux::{LOOPBACK, MarkedSender, restore_duplicate};
 
 use crate::lock;
 

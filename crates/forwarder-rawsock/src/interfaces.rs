@@ -7,11 +7,10 @@
 use std::io;
 use std::num::NonZeroUsize;
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 
 use phalanx_forwarder::{FaultCause, InterfaceFault};
-use phalanx_netlink::{Link, Netlink, switch_lro_off_below};
+use phalanx_linux::{Link, Netlink, switch_lro_off_below};
 use rustix::net::sockopt::socket_recv_buffer_size;
 
 use crate::error::StartError;
@@ -83,7 +82,7 @@ impl Interfaces {
 
     /// The packets that the interfaces have received from their links.
     pub(crate) fn received_packets(&self) -> Option<u64> {
-        phalanx_netlink::received_packets(|name| self.all.iter().any(|interface| interface.name == name))
+        phalanx_linux::received_packets(|name| self.all.iter().any(|interface| interface.name == name))
     }
 
     /// Installs the drop filter on tc ingress of every interface that exists.
@@ -91,7 +90,7 @@ impl Interfaces {
         &self,
         ingress: &mut Ingress,
         selection: &Selection,
-    ) -> Result<(), (String, phalanx_netlink::Error)> {
+    ) -> Result<(), (String, phalanx_linux::Error)> {
         for interface in &self.all {
             match ingress.install(interface.index, selection) {
                 // A missing interface gets the filter when it reappears.
@@ -260,7 +259,7 @@ fn remove_drop_filter(ingress: &mut Ingress, name: &str, index: u32) {
     }
 }
 
-pub(crate) fn ingress_error(name: &str, source: phalanx_netlink::Error) -> StartError {
+pub(crate) fn ingress_error(name: &str, source: phalanx_linux::Error) -> StartError {
     if source.is_permission() {
         StartError::Permission
     } else {

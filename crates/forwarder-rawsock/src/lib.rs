@@ -34,7 +34,7 @@ use phalanx_forwarder::{
     Counters, FlowTable, Forwarder, ForwarderKind, InstallError, InterfaceFault, NextHops, Plan, SendError,
     delegate_flow_table, delegate_forwarder, rewrite,
 };
-use phalanx_netlink::{FrameSender, RoutedSender};
+use phalanx_linux::{FrameSender, RoutedSender};
 
 pub use error::StartError;
 use filter::Selection;
@@ -165,7 +165,7 @@ impl RawsockForwarder {
         let (address, port) = (config.data_address, handoff_port);
         // A tunnel's socket accepts an address that this host lacks.
         let hand_offs =
-            UdpSocket::bind((address, 0)).and_then(|_| phalanx_netlink::tunnel_socket(address, port));
+            UdpSocket::bind((address, 0)).and_then(|_| phalanx_linux::tunnel_socket(address, port));
         workers[0].reassembled =
             Some(hand_offs.map_err(|source| StartError::DataAddress { address, port, source })?);
 

@@ -5,7 +5,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 
 use libc::{c_int, c_void, socklen_t};
-use phalanx_netlink::BpfInstruction;
+use phalanx_linux::BpfInstruction;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use rustix::time::Timespec;
 
@@ -54,7 +54,7 @@ pub(crate) fn is_ethernet(socket: &OwnedFd) -> bool {
 
 /// Sets a `SOL_PACKET` option.
 pub(crate) fn set_option<T>(socket: &OwnedFd, name: c_int, value: &T) -> io::Result<()> {
-    phalanx_netlink::set_option(socket, libc::SOL_PACKET, name, value)
+    phalanx_linux::set_option(socket, libc::SOL_PACKET, name, value)
 }
 
 /// Reads a `SOL_PACKET` option.
@@ -79,7 +79,7 @@ pub(crate) fn attach_filter(socket: &OwnedFd, program: &[BpfInstruction]) -> io:
         program.iter().map(|i| libc::sock_filter { code: i.code, jt: i.jt, jf: i.jf, k: i.k }).collect();
     let length = u16::try_from(program.len()).map_err(io::Error::other)?;
     let program = libc::sock_fprog { len: length, filter: program.as_mut_ptr() };
-    phalanx_netlink::set_option(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program).map_err(|error| {
+    phalanx_linux::set_option(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program).map_err(|error| {
         if error.kind() != io::ErrorKind::OutOfMemory {
             return error;
         }

@@ -20,7 +20,7 @@ use std::time::Duration;
 use phalanx_forwarder::Drop as Reason;
 use phalanx_forwarder::counters::SharedCounters;
 use phalanx_forwarder::engine::{GROUP, Prefetcher};
-use phalanx_netlink::BpfInstruction;
+use phalanx_linux::BpfInstruction;
 use rustix::net::sockopt::socket_error;
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
@@ -60,7 +60,7 @@ impl Receiver {
         })?;
         set_option(&socket, libc::PACKET_AUXDATA, &1_i32)?;
         set_option(&socket, libc::PACKET_IGNORE_OUTGOING, &1_i32)?;
-        phalanx_netlink::set_receive_buffer(&socket, QUEUE_BYTES as libc::c_int)?;
+        phalanx_linux::set_receive_buffer(&socket, QUEUE_BYTES as libc::c_int)?;
         packet_socket::attach_filter(&socket, filter)?;
         let ring = if ring_bytes > 0 { Some(Ring::create(&socket, ring_bytes)?) } else { None };
         packet_socket::bind(&socket, interface, libc::ETH_P_ALL as u16)?;

@@ -83,7 +83,7 @@ unsafe impl Send for Queue {}
 
 impl Transmit {
     pub(crate) fn new(engine: Arc<Engine>) -> Self {
-        Self { engine, egresses: Vec::new(), segments_udp: phalanx_netlink::is_kernel_at_least(6, 2) }
+        Self { engine, egresses: Vec::new(), segments_udp: phalanx_linux::is_kernel_at_least(6, 2) }
     }
 
     /// Queues a frame without copying it.
@@ -222,9 +222,9 @@ fn without_ethernet(offload: Offload) -> Offload {
 fn sender(has_headers: bool) -> io::Result<OwnedFd> {
     let socket = packet_socket::open()?;
     packet_socket::set_option(&socket, libc::PACKET_VNET_HDR, &i32::from(has_headers))?;
-    phalanx_netlink::set_send_buffer(&socket, SEND_BUFFER_BYTES)?;
+    phalanx_linux::set_send_buffer(&socket, SEND_BUFFER_BYTES)?;
     let timeout = libc::timeval { tv_sec: 0, tv_usec: libc::suseconds_t::from(SEND_TIMEOUT.subsec_micros()) };
-    phalanx_netlink::set_option(&socket, libc::SOL_SOCKET, libc::SO_SNDTIMEO, &timeout)?;
+    phalanx_linux::set_option(&socket, libc::SOL_SOCKET, libc::SO_SNDTIMEO, &timeout)?;
     Ok(socket)
 }
 

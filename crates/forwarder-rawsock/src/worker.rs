@@ -8,16 +8,15 @@
 use std::io;
 use std::net::{IpAddr, UdpSocket};
 use std::os::fd::AsFd;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use phalanx_flow::packet::{FrameBuf, HEADROOM, Link};
 use phalanx_forwarder::engine::{Engine, Prefetcher};
 use phalanx_forwarder::rewrite::{self, Offload, Scratch, Sink};
 use phalanx_forwarder::{Drop as Reason, NextHop, STALE_AFTER};
-use phalanx_netlink::{MarkedSender, RoutedLink, RoutedSender};
+use phalanx_linux::{MarkedSender, RoutedLink, RoutedSender};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::firewall::{Asking, Entrance, Next};

@@ -12,7 +12,7 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use phalanx_forwarder::{FaultCause, InterfaceFault};
-use phalanx_netlink::{Link as Interface, Netdev, Netlink, has_checksum_offload};
+use phalanx_linux::{Link as Interface, Netdev, Netlink, has_checksum_offload};
 
 use crate::bpf_link::Link;
 use crate::egresses::Egresses;

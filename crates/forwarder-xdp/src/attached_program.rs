@@ -4,7 +4,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use aya::programs::loaded_programs;
-use phalanx_netlink::Netlink;
+use phalanx_linux::Netlink;
 
 use crate::abi::ENTRY;
 

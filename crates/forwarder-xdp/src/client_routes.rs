@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use aya::Ebpf;
 use ipnet::IpNet;
 use phalanx_forwarder::Plan;
-use phalanx_netlink::{
+use phalanx_linux::{
     Family, Link, Lookup, MAIN_TABLE, Netlink, NextHop, Route, RouteKind, bridges_call_netfilter,
 };
 

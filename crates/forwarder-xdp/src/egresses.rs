@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use phalanx_forwarder::{NextHop, NextHops, SlowInterface};
-use phalanx_netlink::Netlink;
+use phalanx_linux::Netlink;
 
 use crate::Hook;
 

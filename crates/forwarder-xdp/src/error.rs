@@ -12,7 +12,7 @@ use crate::Hook;
 pub enum StartError {
     /// A NIC merges packets irreversibly (LRO), and that could not be turned off.
     #[error(transparent)]
-    LargeReceive(#[from] phalanx_netlink::LroError),
+    LargeReceive(#[from] phalanx_linux::LroError),
     /// The process may not use `bpf(2)`. Run it as root, or with these capabilities.
     #[error(
         "no permission for tc and XDP: the process needs CAP_BPF, CAP_PERFMON and CAP_NET_ADMIN (run it as root or grant them): {0}"

@@ -16,11 +16,10 @@ use phalanx_forwarder::{
     NextHops, Plan, SendError, SlowInterface, Totals, WakeOn, rewrite,
 };
 
-use crate::abi;
 use crate::event_ring::kind_of;
 use crate::map_syscalls::Map;
 use crate::maps::{Kind, now_ms};
-use crate::{Hook, XdpForwarder, check_limits, lock, nat_replies, read};
+use crate::{Hook, XdpForwarder, abi, check_limits, lock, nat_replies, read};
 
 impl XdpForwarder {
     /// Queries on which interfaces the program can transmit. Returns true if the answer has changed.
@@ -145,7 +144,7 @@ impl Forwarder for XdpForwarder {
 
     fn link_packets(&self) -> Option<u64> {
         let hooks = self.hooks();
-        phalanx_netlink::received_packets(|name| hooks.iter().any(|(own, _)| own == name))
+        phalanx_linux::received_packets(|name| hooks.iter().any(|(own, _)| own == name))
     }
 
     fn slow_interfaces(&self) -> Vec<SlowInterface> {

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use phalanx_forwarder::{FaultCause, InterfaceFault};
-use phalanx_netlink::{Link, Netlink, stack};
+use phalanx_linux::{Link, Netlink, stack};
 
 use crate::abi::{MAX_MACS, NO_MAC};
 use crate::error::StartError;
@@ -88,7 +88,7 @@ impl Interfaces {
     }
 
     /// Has the kernel verify a stale neighbour entry, as it would if it sent a packet there itself.
-    pub(crate) fn verify_neighbour(&mut self, index: u32, address: IpAddr) -> phalanx_netlink::Result<()> {
+    pub(crate) fn verify_neighbour(&mut self, index: u32, address: IpAddr) -> phalanx_linux::Result<()> {
         match self.netlink.neighbour(index, address)? {
             Some(neighbour) if !neighbour.is_fixed() => self.netlink.resolve_neighbour(index, address),
             _ => Ok(()),
@@ -96,7 +96,7 @@ impl Interfaces {
     }
 }
 
-fn read(netlink: &mut Netlink, name: &str) -> phalanx_netlink::Result<Interface> {
+fn read(netlink: &mut Netlink, name: &str) -> phalanx_linux::Result<Interface> {
     let link = netlink.link(name)?;
     let port_macs = port_macs(&netlink.stack_candidates(&link)?, link.index);
     Ok(Interface { name: name.to_owned(), index: link.index, mac: link.mac.map(|mac| mac.0), port_macs })

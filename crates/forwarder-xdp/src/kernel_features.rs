@@ -8,7 +8,7 @@ use std::io;
 
 use aya::programs::ProgramType;
 use aya::sys::{BpfHelper, is_helper_supported};
-use phalanx_netlink::kernel_release;
+use phalanx_linux::kernel_release;
 
 use crate::load_error::{chain, is_permission};
 use crate::map_syscalls::{Map, PER_CPU_ARRAY};

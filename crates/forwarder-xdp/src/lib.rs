@@ -80,12 +80,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::thread::JoinHandle;
 
-use phalanx_flow::decide::DropReason;
-use phalanx_flow::{BackendId, FlowEntry, FlowKey};
-use phalanx_forwarder::engine::{CompiledPlan, Engine, TableLimits};
-use phalanx_forwarder::{Drop as Reason, InstallError, NextHops, Plan};
-use phalanx_netlink::{FrameSender, RoutedSender, tunnel_socket};
-
 use abi::drops;
 pub use attached_program::program_id as attached_program;
 use bpf_prog_test_run::run;
@@ -101,6 +95,11 @@ use interfaces::Interfaces;
 use maps::{Kind, Maps, now_ms};
 pub use pass_all_program::attach_pass;
 use peer_macs::PeerMacs;
+use phalanx_flow::decide::DropReason;
+use phalanx_flow::{BackendId, FlowEntry, FlowKey};
+use phalanx_forwarder::engine::{CompiledPlan, Engine, TableLimits};
+use phalanx_forwarder::{Drop as Reason, InstallError, NextHops, Plan};
+use phalanx_linux::{FrameSender, RoutedSender, tunnel_socket};
 pub use pins::{detach, mount_bpf_file_system, pinned_entries, usual_pin_directory};
 pub use programs::Hook;
 use reinject::Reinjector;

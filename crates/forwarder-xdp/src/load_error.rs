@@ -3,7 +3,7 @@
 use std::io;
 
 use aya::programs::ProgramError;
-use phalanx_netlink::kernel_release;
+use phalanx_linux::kernel_release;
 
 use crate::{Hook, StartError};
 

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use phalanx_netlink::{Link, Netlink, switch_lro_off_below};
+use phalanx_linux::{Link, Netlink, switch_lro_off_below};
 
 use crate::StartError;
 

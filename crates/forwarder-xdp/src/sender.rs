@@ -9,7 +9,7 @@ use phalanx_flow::segmentation_offload::segment;
 use phalanx_forwarder::Drop as Reason;
 use phalanx_forwarder::engine::Engine;
 use phalanx_forwarder::rewrite::{Offload, Sink};
-use phalanx_netlink::{FrameSender, RoutedSender};
+use phalanx_linux::{FrameSender, RoutedSender};
 
 /// The length of an Ethernet header.
 const ETHERNET: usize = 14;

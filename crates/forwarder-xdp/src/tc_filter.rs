@@ -5,7 +5,7 @@
 
 use std::os::fd::OwnedFd;
 
-use phalanx_netlink::{Filter, Netlink, Result};
+use phalanx_linux::{Filter, Netlink, Result};
 
 /// The upper half of a filter's handle, "PT" in ASCII. The lower half is the hand-off port, in which members on one host
 /// differ.

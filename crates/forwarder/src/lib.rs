@@ -27,7 +27,7 @@ mod wake_up;
 #[cfg(test)]
 extern crate self as phalanx_forwarder;
 #[cfg(test)]
-#[path = "../../testkit/src/conformance"]
+#[path = "../../../testkit/src/conformance"]
 #[allow(dead_code, unreachable_pub, reason = "other crates use the rest")]
 mod conformance {
     pub(crate) mod frames;

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use phalanx_config::{CheckKey, CheckTarget, DnsQuery, HealthKind, Protocol};
+use phalanx_decisions::backends::{Checked, HealthChange, Outcome, Subscriber, Symptom};
 use phalanx_forwarder::SendError;
-use phalanx_verdicts::{Checked, HealthChange, Outcome, Subscriber, Symptom};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::Instant;

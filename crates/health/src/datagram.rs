@@ -88,7 +88,7 @@ fn report_all_icmp_errors(socket: &UdpSocket, server: SocketAddr) -> io::Result<
         SocketAddr::V4(_) => (libc::SOL_IP, libc::IP_RECVERR),
         SocketAddr::V6(_) => (libc::SOL_IPV6, libc::IPV6_RECVERR),
     };
-    phalanx_netlink::set_option(socket, level, name, &1_i32)
+    phalanx_linux::set_option(socket, level, name, &1_i32)
 }
 
 /// Builds an IP packet. Both addresses must be of one family.

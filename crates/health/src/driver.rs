@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use phalanx_config::{CheckKey, CheckTarget};
+use phalanx_decisions::backends::{CheckPlan, HealthChange, Subscriber};
 use phalanx_status::Problems;
-use phalanx_verdicts::{CheckPlan, HealthChange, Subscriber};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 

@@ -4,8 +4,8 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use phalanx_decisions::backends::OwnAddress;
 use phalanx_flow::{BackendId, Method};
-use phalanx_verdicts::OwnAddress;
 use tokio::io::Interest;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 

@@ -8,7 +8,7 @@
 //!   check task ──► Connection (smoltcp) ──► ProbeSender ──► l2, ipip, gue ──► backend
 //!   (one per CheckKey)    ▲                                                      │
 //!        │                └── Ports ◄── packet sockets ◄── direct reply from the VIP
-//!        └─► Subscriber of each service (in `phalanx_verdicts`) ──► HealthChange
+//!        └─► Subscriber of each service (in `phalanx_decisions`) ──► HealthChange
 //! ```
 //!
 //! Checks bypass the kernel's routing. The VIP may therefore be a local address, as it is with BIRD or keepalived, and

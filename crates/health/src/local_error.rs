@@ -21,7 +21,7 @@ impl LocalErrorReporter {
     /// Returns true if this host has no route to `backend`, and the member is out of service for that. A member that still
     /// serves must find such a backend unhealthy, so that it uses the others.
     pub(super) fn lacks_route_while_demoted(&self, backend: IpAddr) -> bool {
-        self.impediments.has(Impediment::Backends) && phalanx_netlink::lacks_route(None, backend)
+        self.impediments.has(Impediment::Backends) && phalanx_linux::lacks_route(None, backend)
     }
 
     /// Records that a local error prevented a check, which runs again within `period`. A success does not end the

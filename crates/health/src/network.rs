@@ -7,18 +7,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_config::{CheckKey, HealthKind, Protocol, source_address};
+use phalanx_decisions::backends::OwnAddress;
 use phalanx_flow::BackendId;
-use phalanx_verdicts::OwnAddress;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-use super::ProbeSender;
 use super::check_failure::CheckFailure;
 use super::connection::Connection;
-use super::datagram;
-use super::failure_diagnosis;
 use super::ports::Ports;
 use super::tcp_stack::Transmit;
+use super::{ProbeSender, datagram, failure_diagnosis};
 
 /// The size of the send and receive buffers of a check that exchanges data, in bytes. It fits a request, or the start of a response.
 const HTTP_BUFFER: usize = 8 << 10;

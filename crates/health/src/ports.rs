@@ -18,13 +18,12 @@ use phalanx_config::Protocol;
 use phalanx_flow::FlowKey;
 use phalanx_flow::key::TCP;
 use phalanx_flow::packet::{Link, PacketKind, parse};
-use phalanx_netlink::classic_bpf::RET;
+use phalanx_linux::classic_bpf::RET;
 use socket2::{Domain, SockFilter, Socket, Type};
 
-use super::FIRST_PORT;
 use super::firewall::ReplyFilter;
-use super::lock;
 use super::tcp_stack::{self, Transmit};
+use super::{FIRST_PORT, lock};
 
 /// A service's checks rotate through this many ports, so that a tuple is not reused at once, and use more only if all
 /// are busy. Services share the ports, and each port costs a file descriptor.

@@ -7,7 +7,7 @@
 use std::io;
 use std::sync::Arc;
 
-use phalanx_netlink::classic_bpf::{
+use phalanx_linux::classic_bpf::{
     JEQ, JGE, JSET, JUMP, LD_B_ABS, LD_B_IND, LD_H_ABS, LD_H_IND, LDX_MSH, RET,
 };
 use socket2::{Domain, SockAddr, SockFilter, Socket, Type};

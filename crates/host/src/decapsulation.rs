@@ -7,7 +7,7 @@ use std::os::fd::AsFd as _;
 use phalanx_flow::encap;
 use phalanx_flow::packet::{FrameBuf, Link, Packet, parse};
 use phalanx_forwarder::rewrite::{Offload, finish_partial_checksum};
-use phalanx_netlink::{Decapsulated, Tun};
+use phalanx_linux::{Decapsulated, Tun};
 
 use self::coalescing::Coalescer;
 use crate::DeliveryDevice;
@@ -43,7 +43,7 @@ pub struct TunInjector {
 
 impl TunInjector {
     /// Creates the device, which is down.
-    pub fn open(name: &str) -> phalanx_netlink::Result<Self> {
+    pub fn open(name: &str) -> phalanx_linux::Result<Self> {
         Ok(Self { tun: Tun::open_with_vnet_headers(name)?, coalescer: Coalescer::default() })
     }
 

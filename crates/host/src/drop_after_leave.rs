@@ -18,7 +18,7 @@ use std::time::Duration;
 use phalanx_config::Config;
 use phalanx_forwarder::{NextHops, Plan};
 use phalanx_forwarder_rawsock::{drop_after_leaving, drop_senders_after_leaving};
-use phalanx_netlink::{Neighbour, Netlink, Reachability};
+use phalanx_linux::{Neighbour, Netlink, Reachability};
 
 use crate::next_hops::local_addresses;
 
@@ -129,7 +129,7 @@ fn possible_routers(neighbours: &[Neighbour], peers: &BTreeSet<[u8; 6]>, seeds: 
 
 #[cfg(test)]
 mod tests {
-    use phalanx_netlink::Mac;
+    use phalanx_linux::Mac;
 
     use super::*;
 

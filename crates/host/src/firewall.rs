@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use phalanx_config::{BypassFirewall, Config};
 use phalanx_forwarder::{Forwarder, ServiceKey, ServiceSettings};
-use phalanx_netlink::{
+use phalanx_linux::{
     InputDetour, Monitor, Ports, RulesetMonitor, Waker, has_input_filter, has_legacy_input_filter,
     has_legacy_nat, has_nat,
 };

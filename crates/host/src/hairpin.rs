@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd as _, BorrowedFd};
 
 use phalanx_flow::encap::{GENEVE_LENGTH, HandOffHeader, hand_off_bytes};
-use phalanx_netlink::{Address, KERNEL, LOCAL_TABLE, Lookup, Netlink, NextHop, Route, RouteKind, Tun};
+use phalanx_linux::{Address, KERNEL, LOCAL_TABLE, Lookup, Netlink, NextHop, Route, RouteKind, Tun};
 
 use crate::PLACEHOLDER_ADDRESS;
 use crate::firewall::UNMARKED_TABLE;
@@ -194,7 +194,7 @@ impl Hairpin {
 ///
 /// A socket keeps its route until the table of that route changes, so it would miss a new route in another table for about
 /// 30 s. The removal of any address invalidates all cached routes (`__ipv6_ifa_notify` in net/ipv6/addrconf.c).
-fn invalidate_cached_ipv6_routes(netlink: &mut Netlink, index: u32) -> phalanx_netlink::Result<()> {
+fn invalidate_cached_ipv6_routes(netlink: &mut Netlink, index: u32) -> phalanx_linux::Result<()> {
     let address = Address { index, address: TRANSIENT_ADDRESS.into(), prefix: 128 };
     netlink.add_address(&address)?;
     netlink.delete_address(&address)

@@ -13,8 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use phalanx_config::Config;
 use phalanx_forwarder::{FaultCause, Forwarder, InterfaceFault, SlowInterface};
-use phalanx_netlink::{Lookup, Monitor, Netlink, RouteKind, Waker};
-
+use phalanx_linux::{Lookup, Monitor, Netlink, RouteKind, Waker};
 use phalanx_status::{Code, Condition, Impediment, Problems, Severity, Subject, condition};
 
 /// The polling interval when no event arrives. Offload settings change without a notification.

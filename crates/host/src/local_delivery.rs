@@ -29,7 +29,7 @@ use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
 
 use anyhow::Context as _;
-use phalanx_netlink::{Address, Netlink};
+use phalanx_linux::{Address, Netlink};
 
 use self::replies::ReplyRouter;
 use crate::poller::{Event, Poller};
@@ -115,7 +115,7 @@ impl DeliveryDevice {
 
 /// Makes the device's reverse path filter loose if it is strict, and returns true if it did. A filter that is off stays
 /// off, because loose mode also drops packets from clients to which the host has no route.
-pub(crate) fn loosen_reverse_path(netlink: &mut Netlink, index: u32) -> phalanx_netlink::Result<bool> {
+pub(crate) fn loosen_reverse_path(netlink: &mut Netlink, index: u32) -> phalanx_linux::Result<bool> {
     let is_strict = netlink.has_strict_reverse_path(index)?;
     if is_strict {
         netlink.set_loose_reverse_path(index)?;

@@ -25,7 +25,7 @@ use anyhow::Context as _;
 use phalanx_config::Config;
 use phalanx_control::Destinations;
 use phalanx_forwarder::{BackendKey, Forwarder};
-use phalanx_netlink::{Changes, Monitor, Netlink, Ports, Waker};
+use phalanx_linux::{Changes, Monitor, Netlink, Ports, Waker};
 
 use self::client_subnets::ClientSubnets;
 pub use self::ecmp::{RouterStates, Routers};
@@ -94,7 +94,7 @@ impl SilentHosts {
 }
 
 /// Returns the value of [`phalanx_forwarder::NextHops::local_addresses`].
-pub(crate) fn local_addresses(netlink: &mut Netlink) -> phalanx_netlink::Result<Vec<IpAddr>> {
+pub(crate) fn local_addresses(netlink: &mut Netlink) -> phalanx_linux::Result<Vec<IpAddr>> {
     let addresses: BTreeSet<IpAddr> = netlink.addresses()?.iter().map(|own| own.address).collect();
     Ok(addresses.into_iter().filter(|own| !own.is_loopback()).collect())
 }

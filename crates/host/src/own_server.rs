@@ -20,19 +20,18 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use phalanx_config::Config;
 use phalanx_forwarder_rawsock::STATIC_POD_HANDOFF_PORT;
-use phalanx_netlink::{
+use phalanx_linux::{
     Address, Exemption, Exemptions, Family, KERNEL, LOOPBACK, Link, Mac, NatExemptions, Netlink, Route,
     RouteKind,
 };
 use phalanx_status::{Code, Problems, Reporter, Severity, condition, lock};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use crate::Hairpin;
 use crate::local_delivery::DELIVERY_INTERFACES;
 use crate::local_delivery::interface_settings::InterfaceSettings;
 use crate::local_delivery::redirect::is_neighbour;
 use crate::node::TunnelEnd;
-use crate::open_sockets;
+use crate::{Hairpin, open_sockets};
 
 /// The interval at which the setup is repaired, because network managers remove what they do not know.
 const REPAIR_EVERY: Duration = Duration::from_secs(2);

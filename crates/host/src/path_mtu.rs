@@ -15,7 +15,7 @@ use std::net::{IpAddr, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-use phalanx_netlink::set_option;
+use phalanx_linux::set_option;
 
 /// Probes are sent to the discard port (RFC 863), where they disturb no application.
 const DISCARD: u16 = 9;

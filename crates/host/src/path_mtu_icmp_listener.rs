@@ -12,9 +12,10 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use phalanx_config::Config;
 use phalanx_control::Destinations;
-use phalanx_netlink::set_option;
-use phalanx_netlink::{Family, Waker};
+use phalanx_linux::{Family, Waker, set_option};
+use phalanx_status::{Code, Problems, Severity, condition, lock};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::task::JoinHandle;
@@ -22,8 +23,6 @@ use tokio::task::JoinHandle;
 use super::next_hops::NextHopDriver;
 use crate::path_mtu::cache::{KEPT, PathMtus};
 use crate::path_mtu::icmp_error::TooBig;
-use phalanx_config::Config;
-use phalanx_status::{Code, Problems, Severity, condition, lock};
 
 /// `ICMP_FILTER` of `SOL_RAW` (raw(7)), and `ICMPV6_FILTER` of `IPPROTO_ICMPV6` (RFC 3542 §3.2). The value has one bit
 /// per ICMP type, and a set bit blocks that type.

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use ipnet::IpNet;
 use phalanx_config::{AddressRange, Config};
-use phalanx_netlink::{BlackholeRule, Family, Netlink, RuleTag};
+use phalanx_linux::{BlackholeRule, Family, Netlink, RuleTag};
 use phalanx_status::{Code, Problems, Reporter, Severity, condition};
 
 use crate::local_delivery::DELIVERY_INTERFACES;

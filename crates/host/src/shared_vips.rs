@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use ipnet::IpNet;
-use phalanx_netlink::{BlackholeRule, Family, Netlink, RuleTag};
+use phalanx_linux::{BlackholeRule, Family, Netlink, RuleTag};
 use phalanx_status::{Code, Reporter, Severity, condition};
 
 /// The rules follow those of the Kubernetes address pools.
@@ -82,7 +82,7 @@ fn set_rules(
     netlink: &mut Netlink,
     listed: &[String],
     vips: &BTreeSet<IpAddr>,
-) -> phalanx_netlink::Result<bool> {
+) -> phalanx_linux::Result<bool> {
     // A forwarder also receives the frames of its interfaces' VLANs.
     let links = netlink.links()?;
     let is_listed = |index| links.iter().any(|link| link.index == index && listed.contains(&link.name));

@@ -410,7 +410,7 @@ fn why_root_is_needed(options: &LabOptions, can_open_tun: bool) -> Option<String
 fn prepare(args: &LabArgs) -> Result<LabOptions> {
     let options = args.options()?;
     if !rustix::process::geteuid().is_root() {
-        let can_open_tun = phalanx_netlink::Tun::check_access().is_ok();
+        let can_open_tun = phalanx_linux::Tun::check_access().is_ok();
         if let Some(reason) = why_root_is_needed(&options, can_open_tun) {
             bail!(reason);
         }

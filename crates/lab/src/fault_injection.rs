@@ -10,8 +10,8 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::Result;
 use phalanx_flow::key::UDP;
-use phalanx_netlink::classic_bpf::{JEQ, JGE, JSET, LD_B_ABS, LD_H_ABS, LD_W_ABS, RET};
-use phalanx_netlink::{BpfFilter, BpfInstruction, Mac, Netlink};
+use phalanx_linux::classic_bpf::{JEQ, JGE, JSET, LD_B_ABS, LD_H_ABS, LD_W_ABS, RET};
+use phalanx_linux::{BpfFilter, BpfInstruction, Mac, Netlink};
 
 use super::environment::Direction;
 

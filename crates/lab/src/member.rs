@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-
 use phalanx_forwarder::ForwarderKind;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -112,8 +111,7 @@ pub const HASH_SEED: &str = "00112233445566778899aabbccddeeff";
 /// Returns false on a kernel on which a member starts only if it bypasses the firewall. The lab needs none.
 fn can_ask_firewall() -> bool {
     static CAN_ASK: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
-        !phalanx_netlink::InputDetour::check_support("phalanx-test")
-            .is_err_and(|error| !error.is_permission())
+        !phalanx_linux::InputDetour::check_support("phalanx-test").is_err_and(|error| !error.is_permission())
     });
     *CAN_ASK
 }

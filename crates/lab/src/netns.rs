@@ -2,8 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::net::TcpListener;
-use std::net::{SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command};
@@ -11,7 +10,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use phalanx_netlink::Netlink;
+use phalanx_linux::Netlink;
 
 /// A network namespace that this process created.
 #[derive(Debug)]

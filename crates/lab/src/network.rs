@@ -13,14 +13,14 @@
 use std::iter::once;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::num::NonZero;
-use std::os::fd::AsFd as _;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use phalanx_netlink::classic_bpf::{JEQ, JGE, LD_B_ABS, LD_H_ABS, RET};
-use phalanx_netlink::{
+use fabric::{RackRouter, UPLINKS};
+use phalanx_linux::classic_bpf::{JEQ, JGE, LD_B_ABS, LD_H_ABS, RET};
+use phalanx_linux::{
     Address, BpfFilter, BpfInstruction, Family, Netlink, NextHop, Route, Veth, switch_offloads_off,
 };
 
@@ -28,7 +28,6 @@ use super::netns::Netns;
 use super::services::addable;
 use super::topology::{added_vip, service_address};
 use super::wan::Wan;
-use fabric::{RackRouter, UPLINKS};
 
 mod client_addresses;
 mod client_lan;

@@ -4,16 +4,15 @@
 //! method changes a segment's sequence and acknowledgement numbers, so they identify a reset although NAT changes its addresses.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::io::Read as _;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fmt, thread};
 
 use anyhow::{Context as _, Result};
-use phalanx_netlink::classic_bpf::{JEQ, JGE, JSET, LD_B_ABS, LD_W_ABS, RET};
+use phalanx_linux::classic_bpf::{JEQ, JGE, JSET, LD_B_ABS, LD_W_ABS, RET};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
 use crate::netns::Netns;

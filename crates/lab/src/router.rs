@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use phalanx_netlink::{Netlink, NextHop, Route};
+use phalanx_linux::{Netlink, NextHop, Route};
 
 use super::netns::Netns;
 use super::network::{Host, World, host_prefix};

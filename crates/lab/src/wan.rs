@@ -19,7 +19,7 @@ use anyhow::Result;
 use phalanx_flow::encap::{GENEVE_LENGTH, GENEVE_PORT};
 use phalanx_flow::key::{TCP, UDP};
 use phalanx_flow::packet::{Link, PacketKind, parse};
-use phalanx_netlink::Tun;
+use phalanx_linux::Tun;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::chaos::SplitMix64;

@@ -11,7 +11,7 @@ use phalanx_config::{
     printable, printable_json, printable_toml,
 };
 use phalanx_host::path_mtu;
-use phalanx_netlink::Netlink;
+use phalanx_linux::Netlink;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketType, socket};
 
@@ -267,7 +267,7 @@ fn host_warnings(config: &Config) -> Vec<String> {
         out.push(format!("the running member would refuse this file: {refusal}"));
     }
     if config.member.route_table.is_some()
-        && let Err(error) = phalanx_netlink::Tun::check_access()
+        && let Err(error) = phalanx_linux::Tun::check_access()
     {
         out.push(format!(
             "member.route_table: the routes need a TUN device, and /dev/net/tun cannot be opened ({error})"

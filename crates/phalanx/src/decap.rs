@@ -11,7 +11,7 @@ use std::os::fd::AsRawFd as _;
 use anyhow::{Context as _, Result};
 use phalanx_host::DeliveryDevice;
 use phalanx_host::decapsulation::{TunInjector, inner_packet};
-use phalanx_netlink::{Family, Mac, Netlink, TunnelReceiver, Veth, capture_ipv4};
+use phalanx_linux::{Family, Mac, Netlink, TunnelReceiver, Veth, capture_ipv4};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::retry_on_intr;
 use socket2::{Domain, Socket, Type};

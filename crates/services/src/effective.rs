@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use phalanx_config::{Config, EffectiveServices, ServiceSpec};
 use phalanx_control::overrides::Overrides;
+use phalanx_decisions::backends::Services;
 use phalanx_flow::MemberId;
-use phalanx_verdicts::Services;
 
 use crate::Configured;
 

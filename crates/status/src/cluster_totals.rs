@@ -8,13 +8,13 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use phalanx_admin::{Coverage, Occupancy, Rates, Usage};
-use phalanx_findings::ServiceBackend;
+use phalanx_decisions::backends::ServiceBackend;
+use phalanx_decisions::handshakes::{Tally, is_opening};
 use phalanx_flow::key::TCP;
 use phalanx_flow::{BackendId, FlowState, MemberId, Record};
 use phalanx_forwarder::{BackendKey, Counted, FlowClass, ServiceKey};
 use serde::{Deserialize, Serialize};
 
-use crate::handshakes::{Tally, is_opening};
 use crate::member_reports::{Holders, Predecessors, Reports, Wording};
 use crate::takeover_observation::{Observation, Observations};
 

@@ -28,7 +28,7 @@ mod successors;
 
 pub use list::{limited, merged};
 pub use pauses::Pause;
-pub use phalanx_findings::{About, Condition, Severity};
+pub use phalanx_decisions::problems::{About, Condition, Severity};
 
 /// The most [occurrences](Reporter::report_once) with one code and subject that are problems at a time. A fault with
 /// thousands of causes must not fill the history.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use ipnet::IpNet;
 use phalanx_admin::{BackendSources, Occupancy};
-use phalanx_findings::ServiceBackend;
+use phalanx_decisions::backends::ServiceBackend;
 use phalanx_forwarder::{BackendKey, source_capacity};
 
 use crate::Counts;

@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::switch_offloads_off;
+use phalanx_linux::switch_offloads_off;
 
 use super::INITIAL_NODES;
 use crate::builder::{MTU, add_address, bridge, cable, host, plug};

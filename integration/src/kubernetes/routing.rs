@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use phalanx_netlink::{Family, Netlink, NextHop, Route};
+use phalanx_linux::{Family, Netlink, NextHop, Route};
 
 use super::Network;
 use super::network::LAN;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use phalanx_netlink::{prepare_xdp_peer, switch_offloads_off};
+use phalanx_linux::{prepare_xdp_peer, switch_offloads_off};
 use serde_json::json;
 use tempfile::TempDir;
 

@@ -4,7 +4,7 @@ use std::process::{Command, Output};
 
 use phalanx_integration::program;
 use phalanx_integration::veth_fixture::ip;
-use phalanx_netlink::{NextHop, Route};
+use phalanx_linux::{NextHop, Route};
 
 use crate::network_fixture::{Daemon, GuestSite, Host, PORT, VIP4, VIP6};
 

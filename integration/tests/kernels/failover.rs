@@ -8,7 +8,7 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use phalanx_integration::veth_fixture::ip;
-use phalanx_netlink::Mac;
+use phalanx_linux::Mac;
 use serde_json::Value;
 
 use crate::network_fixture::{Daemon, GuestSite, Host, MTU, NEIGHBOUR4, PORT, cable, service, within};

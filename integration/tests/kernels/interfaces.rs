@@ -7,7 +7,7 @@ use std::os::fd::AsFd as _;
 use std::process::Command;
 
 use phalanx_integration::nft;
-use phalanx_netlink::{Mac, Netlink, has_lro};
+use phalanx_linux::{Mac, Netlink, has_lro};
 
 use crate::network_fixture::{
     Daemon, GuestSite, Host, MEMBER, MTU, NEIGHBOUR4, NEIGHBOUR6, VIP4, VIP6, cable, unchecked_service,

@@ -23,14 +23,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use phalanx_integration::builder;
 use phalanx_integration::server::Server;
 use phalanx_integration::veth_fixture::ip;
-use phalanx_integration::{SiteDirectory, program};
+use phalanx_integration::{SiteDirectory, builder, program};
 use phalanx_lab::member::{HASH_SEED, Member};
 use phalanx_lab::metrics;
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::{Address, Mac, Netlink, NextHop, Route, merge_received, prepare_xdp_peer};
+use phalanx_linux::{Address, Mac, Netlink, NextHop, Route, merge_received, prepare_xdp_peer};
 
 pub(crate) const VIP4: &str = "192.0.2.1";
 pub(crate) const VIP6: &str = "2001:db8::1";

@@ -34,10 +34,10 @@ fn forwarding_continues_after_merged_datagrams() {
     let sender = socket(&site.router, "0.0.0.0", 0);
     sender.connect(server.local_addr().expect("an address")).expect("connect");
     within(30, "the member forwards", || sender.send(&[0]).is_ok() && server.recv(&mut [0]).is_ok());
-    phalanx_netlink::set_option(&sender, libc::SOL_UDP, libc::UDP_SEGMENT, &(SEGMENT as libc::c_int))
+    phalanx_linux::set_option(&sender, libc::SOL_UDP, libc::UDP_SEGMENT, &(SEGMENT as libc::c_int))
         .expect("UDP GSO");
     let send_merged = || sender.send(&[0; 3 * SEGMENT]).expect("send merged datagrams");
-    let is_deliverable = phalanx_netlink::is_kernel_at_least(6, 2);
+    let is_deliverable = phalanx_linux::is_kernel_at_least(6, 2);
     let has_stalled = || member.log().contains("receive ring stalled");
     if !is_deliverable {
         within(30, "the member removes its ring", || {

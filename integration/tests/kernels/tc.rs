@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use phalanx_integration::veth_fixture::ip;
 use phalanx_integration::{program, transfer_both_ways};
-use phalanx_netlink::Tcx;
+use phalanx_linux::Tcx;
 
 use crate::backend_setup::{backend_setup, route_vip};
 use crate::interfaces::Cards;

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use phalanx_integration::SOON;
 use phalanx_integration::kubernetes::{Advertising, Cluster, Flavour, Host, NAMESPACE, eventually};
-use phalanx_netlink::{BpfInstruction, LoadedProgram, Tcx};
+use phalanx_linux::{BpfInstruction, LoadedProgram, Tcx};
 use serde_json::json;
 
 use crate::client::{ask, await_tcp, await_udp, spread};

@@ -1,7 +1,7 @@
 //! A member that runs outside the cluster, with a kubeconfig and XDP.
 
 use phalanx_integration::kubernetes::{Cluster, ProxyMode};
-use phalanx_netlink::prepare_xdp_peer;
+use phalanx_linux::prepare_xdp_peer;
 use serde_json::json;
 
 use crate::client::{await_spread, await_tcp, await_udp};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use phalanx_integration::{Site, at, lossless, site, until};
 use phalanx_lab::network::{SERVICE_PORT, Topology};
 use phalanx_lab::{Action, LabOptions};
-use phalanx_netlink::{Family, NextHop};
+use phalanx_linux::{Family, NextHop};
 
 /// Less than the initial retransmission timeout of 1 s (RFC 6298 §2), so a connect within this time lost no packet.
 const NO_RETRANSMIT_TIMEOUT: Duration = Duration::from_millis(900);

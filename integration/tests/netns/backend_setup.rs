@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use phalanx_integration::{NOBODY, hosts, open_directory, program, until};
 use phalanx_lab::network::{Host, World};
-use phalanx_netlink::Reachability;
+use phalanx_linux::Reachability;
 use tempfile::TempDir;
 
 const VIP: &str = "10.0.1.100";

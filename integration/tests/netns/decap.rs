@@ -8,7 +8,7 @@ use etherparse::PacketBuilder;
 use phalanx_integration::builder::{MTU, add_address, cable};
 use phalanx_integration::{KillOnDrop, start_decapsulator};
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::{Address, Route};
+use phalanx_linux::{Address, Route};
 use socket2::{Domain, Protocol, Socket, Type};
 
 const GUE_PORT: u16 = 6080;

@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use phalanx_config::keys::KeyFileError;
 use phalanx_config::{ClusterKey, Config, Environment, ServiceSpec};
+use phalanx_decisions::backends::{BackendCheck, Checks, Health, HealthChange};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::SendError;
 use phalanx_health::{HealthDriver, HealthError, ProbeSender};
 use phalanx_integration::server::Server;
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::{Address, FrameSender, Mac, Netlink, Veth};
+use phalanx_linux::{Address, FrameSender, Mac, Netlink, Veth};
 use phalanx_status::Problems;
-use phalanx_verdicts::{BackendCheck, Checks, Health, HealthChange};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 

@@ -11,7 +11,7 @@ use phalanx_integration::server::{Server, echo};
 use phalanx_integration::{SOON, Site, ip, until};
 use phalanx_lab::netns::Netns;
 use phalanx_lab::network::{CLIENT_MTU, INTERFACE, SERVICE_PORT};
-use phalanx_netlink::Mac;
+use phalanx_linux::Mac;
 
 /// The number of long-lived connections.
 const CONNECTIONS: usize = 100;

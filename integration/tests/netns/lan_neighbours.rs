@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_integration::{Site, ip, nft, text, until};
 use phalanx_lab::network::{Host, INTERFACE};
-use phalanx_netlink::{EthernetSocket, Mac};
+use phalanx_linux::{EthernetSocket, Mac};
 
 const VIP: &str = "10.0.1.200";
 const SOURCE_NAT: &str = "method = \"snat\"\nsource = \"10.0.1.224/29\"";

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use phalanx_integration::builder::{MTU, bridge, plug};
 use phalanx_integration::{Site, until};
 use phalanx_lab::network::{Host, INTERFACE, SERVICE_PORT, World};
-use phalanx_netlink::{Address, Family, FrameSender, Link, Mac, Netlink, Route, RouteKind};
+use phalanx_linux::{Address, Family, FrameSender, Link, Mac, Netlink, Route, RouteKind};
 
 /// The interface of the clients' LAN, where that is not the one on which members gossip.
 const FRONT: &str = "eth1";

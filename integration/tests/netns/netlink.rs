@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use phalanx_netlink::{
+use phalanx_linux::{
     Address, BpfFilter, BpfInstruction, Family, Lookup, Mac, Monitor, Netdev, Netlink, NextHop, Reachability,
     Route, RouteKind, Rule, Tun, Veth,
 };

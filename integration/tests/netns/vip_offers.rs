@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use phalanx_integration::{SOON, Site, text, until};
 use phalanx_lab::network::SERVICE_PORT;
-use phalanx_netlink::Family;
+use phalanx_linux::Family;
 use serde_json::{Value, json};
 
 const BOTH_METHODS: &str = "answer_arp = true\nroute_table = 100";

@@ -19,7 +19,7 @@ use phalanx_forwarder::engine::TableLimits;
 use phalanx_forwarder::{Counters, FlowTable as _, Forwarder, Plan, RowSet};
 use phalanx_forwarder_xdp::{Config, Hook, XdpForwarder, attach_pass};
 use phalanx_integration::veth_fixture::receive_one;
-use phalanx_netlink::{Address, Mac, Netlink, NextHop, Route, Veth, prepare_xdp_peer};
+use phalanx_linux::{Address, Mac, Netlink, NextHop, Route, Veth, prepare_xdp_peer};
 use phalanx_testkit::conformance::fixtures::{self, Case};
 use phalanx_testkit::conformance::frames::{self, OUR_MAC, ROUTER_MAC};
 use phalanx_testkit::conformance::{self, Emitted, Harness, world};

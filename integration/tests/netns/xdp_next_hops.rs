@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_integration::{poll_until, xdp_site};
 use phalanx_lab::Lab;
-use phalanx_netlink::{Mac, NextHop, Route};
+use phalanx_linux::{Mac, NextHop, Route};
 
 /// The time limit for following a next-hop change: one second, plus a margin for a busy machine.
 const WITHIN: Duration = Duration::from_millis(1_500);
@@ -46,7 +46,7 @@ impl XdpLab {
         });
     }
 
-    fn member(&self) -> (phalanx_netlink::Netlink, u32) {
+    fn member(&self) -> (phalanx_linux::Netlink, u32) {
         let mut netlink = self.lab.world().members[0].netns.netlink().expect("netlink");
         let index = netlink.link("eth0").expect("eth0").index;
         (netlink, index)

@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 
 use phalanx_integration::{open_directory, program};
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::{Veth, merge_received, prepare_xdp_peer};
+use phalanx_linux::{Veth, merge_received, prepare_xdp_peer};
 
 /// Numbers of capabilities (`include/uapi/linux/capability.h`).
 const CAP_SYS_ADMIN: i32 = 21;

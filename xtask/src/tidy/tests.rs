@@ -57,9 +57,9 @@ fn core_crate_without_clock_ban_is_reported() {
 
 #[test]
 fn crate_without_workspace_lints_is_reported() {
-    let manifests = workspace(&[("crates/netlink/Cargo.toml", "[package]\nname = \"phalanx-netlink\"\n")]);
+    let manifests = workspace(&[("crates/linux/Cargo.toml", "[package]\nname = \"phalanx-linux\"\n")]);
     assert_eq!(lints(&manifests, &[]).len(), 1);
-    let safe = source("crates/netlink/src/lib.rs", "#![forbid(unsafe_code)]\n");
+    let safe = source("crates/linux/src/lib.rs", "#![forbid(unsafe_code)]\n");
     assert!(lints(&manifests, &[safe]).is_empty());
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use phalanx_config::{AddressRole, ServiceSpec};
-use phalanx_netlink::Mac;
+use phalanx_linux::Mac;
 
 use crate::advertisements::and_more;
 

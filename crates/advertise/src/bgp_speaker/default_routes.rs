@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use phalanx_netlink::{Family, MAIN_TABLE, Monitor, Netlink, NextHop, Route, Waker};
+use phalanx_linux::{Family, MAIN_TABLE, Monitor, Netlink, NextHop, Route, Waker};
 use phalanx_status::{Code, Reporter, Severity, condition, lock};
 
 use super::way_out::DEFAULTS;
@@ -192,7 +192,7 @@ impl Worker {
     }
 }
 
-fn default_routes(netlink: &mut Netlink, destination: IpAddr) -> phalanx_netlink::Result<Vec<Route>> {
+fn default_routes(netlink: &mut Netlink, destination: IpAddr) -> phalanx_linux::Result<Vec<Route>> {
     let mut routes = netlink.routes(Family::of(destination))?;
     routes.retain(|route| route.prefix == 0 && route.table == MAIN_TABLE);
     Ok(routes)

@@ -4,7 +4,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::time::Duration;
 
-use phalanx_netlink::{Address, Link, Netlink};
+use phalanx_linux::{Address, Link, Netlink};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 
@@ -24,7 +24,7 @@ pub(super) async fn find(interface: String, port: u16) -> Result<SocketAddr, Str
     let name = interface.clone();
     let read = move || {
         let mut netlink = Netlink::open()?;
-        Ok::<_, phalanx_netlink::Error>((netlink.link(&name)?, netlink.addresses()?))
+        Ok::<_, phalanx_linux::Error>((netlink.link(&name)?, netlink.addresses()?))
     };
     let (link, addresses) = match tokio::task::spawn_blocking(read)
         .await

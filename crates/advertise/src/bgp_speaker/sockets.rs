@@ -5,9 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use phalanx_config::Password;
-use phalanx_netlink::classic_bpf::{JGE, LD_B_ABS, RET};
-use phalanx_netlink::set_option;
-use phalanx_netlink::{Link, Lookup, Netlink, RouteKind};
+use phalanx_linux::classic_bpf::{JGE, LD_B_ABS, RET};
+use phalanx_linux::{Link, Lookup, Netlink, RouteKind, set_option};
 use socket2::{Domain, SockAddr, SockFilter, Socket, Type};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
 use phalanx_bgp::{DefaultRoute, DefaultRoutes};
-use phalanx_netlink::NextHop;
+use phalanx_linux::NextHop;
 
 /// The destinations of the IPv4 and the IPv6 default route.
 pub(super) const DEFAULTS: [IpAddr; 2] =

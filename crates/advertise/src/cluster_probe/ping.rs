@@ -8,7 +8,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
 
 use phalanx_host::ip_packet::{self, echo_reply_body, echo_request, header_bytes, icmp_of};
-use phalanx_netlink::Mac;
+use phalanx_linux::Mac;
 
 const ETHERNET_BYTES: usize = 14;
 

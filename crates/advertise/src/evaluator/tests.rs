@@ -2,7 +2,7 @@
 
 mod member_servers;
 
-use phalanx_fitness::routers::{RouterState, RouterTest, VipPings};
+use phalanx_decisions::member::fitness::routers::{RouterState, RouterTest, VipPings};
 
 use super::*;
 use crate::Restriction;

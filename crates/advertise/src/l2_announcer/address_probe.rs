@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use phalanx_netlink::{DiscoverySocket, FrameSender, Mac, Netlink};
+use phalanx_linux::{DiscoverySocket, FrameSender, Mac, Netlink};
 
 use super::hello_frame::{Hello, MAGIC};
 use super::packets;
@@ -67,7 +67,7 @@ impl AddressProbe {
         interfaces: &[String],
         addresses: BTreeSet<IpAddr>,
         placements: &Placements,
-    ) -> phalanx_netlink::Result<Self> {
+    ) -> phalanx_linux::Result<Self> {
         let addresses = addresses.into_iter().map(|address| (address, false)).collect();
         vip_interfaces::find(netlink, interfaces, &addresses, placements).map(Self)
     }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_config::AddressRole;
 use phalanx_flow::MemberId;
-use phalanx_netlink::Mac;
+use phalanx_linux::Mac;
 use phalanx_status::named;
 
 use super::packets::ClaimKind;

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use phalanx_netlink::Netlink;
+use phalanx_config::{AddressRole, Config, Placement};
+use phalanx_linux::Netlink;
 
 use super::vip_interfaces::{self, Segment};
 use crate::advertisements::{and_more, name_some};
 use crate::evaluator::{gateways, sources};
-use phalanx_config::{AddressRole, Config, Placement};
 
 /// Lists the host settings that currently prevent correct answers. Each message is one sentence without a full stop.
-pub fn obstacles(config: &Config) -> phalanx_netlink::Result<Vec<String>> {
+pub fn obstacles(config: &Config) -> phalanx_linux::Result<Vec<String>> {
     let by_hook = crate::hooks::advertised_by(&config.hooks);
     let mut services = config.services.clone();
     services.retain(|service| service.is_at(&config.member.site));

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use phalanx_config::{Config, ForwarderKind};
 use phalanx_host::{Hairpin, OwnServers, Reflector};
-use phalanx_netlink::Netlink;
+use phalanx_linux::Netlink;
 use phalanx_status::{Code, Reporter, Severity, condition};
 
 use super::vip_interfaces::Segment;

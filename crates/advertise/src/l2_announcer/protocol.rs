@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use phalanx_flow::MemberId;
-use phalanx_netlink::DiscoveryPacket;
+use phalanx_linux::DiscoveryPacket;
 
 use super::arp_queue::{ArpQueue, Queued};
 use super::conflict_detection::ConflictDetector;
@@ -264,7 +264,7 @@ impl Speaker {
                 for &mac in std::iter::once(&from).chain(bond) {
                     let found = lan.adjacencies.handle_hello(now, mac, &hello);
                     if found.senders {
-                        self.conflicts.handle_new_member(phalanx_netlink::Mac(mac), hello.member);
+                        self.conflicts.handle_new_member(phalanx_linux::Mac(mac), hello.member);
                     }
                     changes.senders |= found.senders;
                     changes.unheard |= found.unheard;
@@ -465,7 +465,7 @@ mod tests {
     use std::net::Ipv4Addr;
     use std::time::Duration;
 
-    use phalanx_netlink::Family;
+    use phalanx_linux::Family;
 
     use super::*;
 
@@ -546,7 +546,7 @@ mod tests {
         }
 
         fn deliver(&mut self, at: usize, frame: &[u8], elections: &Offering) {
-            let from = phalanx_netlink::Mac(frame[6..12].try_into().unwrap());
+            let from = phalanx_linux::Mac(frame[6..12].try_into().unwrap());
             let (is_unicast, length) = (frame[0] != 0xff, frame.len() - 14);
             let received = DiscoveryPacket { family: Family::V4, index: 1, from, is_unicast, length };
             self.members[at].handle_packet(self.now, &received, &frame[14..], elections);

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use phalanx_netlink::{Link, Netlink};
+use phalanx_linux::{Link, Netlink};
 
 use super::routers::default_hops;
 use super::vip_interfaces::{self, Segment, is_running};
@@ -35,7 +35,7 @@ impl ReplyPaths {
         netlink: &mut Netlink,
         interfaces: &[String],
         gateways: &Gateways,
-    ) -> phalanx_netlink::Result<bool> {
+    ) -> phalanx_linux::Result<bool> {
         let mut obstacles = BTreeMap::new();
         self.lacks_default_route = false;
         if !gateways.is_empty() {

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;
 
-use phalanx_fitness::prober::{Pace, PingPath};
-use phalanx_fitness::routers::{RouterState, VipPings};
+use phalanx_decisions::member::fitness::prober::{Pace, PingPath};
+use phalanx_decisions::member::fitness::routers::{RouterState, VipPings};
 
 use super::protocol::Speaker;
 use super::routers::Routers;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use phalanx_config::Placement;
-use phalanx_netlink::{Address, Link, Lookup, Netlink, RouteKind, bond_port_macs};
+use phalanx_linux::{Address, Link, Lookup, Netlink, RouteKind, bond_port_macs};
 
 use super::packets::Mac;
 use crate::Placements;
@@ -47,7 +47,7 @@ pub(super) fn find(
     interfaces: &[String],
     addresses: &BTreeMap<IpAddr, bool>,
     placements: &Placements,
-) -> phalanx_netlink::Result<BTreeMap<IpAddr, Segment>> {
+) -> phalanx_linux::Result<BTreeMap<IpAddr, Segment>> {
     let all = netlink.links()?;
     let links: Vec<Link> =
         interfaces.iter().filter_map(|name| all.iter().find(|link| link.name == *name)).cloned().collect();

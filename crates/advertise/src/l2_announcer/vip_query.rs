@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use phalanx_netlink::{DiscoveryPacket, Family, Netlink};
+use phalanx_linux::{DiscoveryPacket, Family, Netlink};
 
 use super::packets::{self, ClaimKind};
 use super::vip_interfaces;
@@ -24,7 +24,7 @@ impl VipQuery {
         netlink: &mut Netlink,
         interfaces: &[String],
         addresses: impl Iterator<Item = IpAddr>,
-    ) -> phalanx_netlink::Result<BTreeMap<IpAddr, Self>> {
+    ) -> phalanx_linux::Result<BTreeMap<IpAddr, Self>> {
         let addresses = addresses.map(|address| (address, false)).collect();
         let queries = vip_interfaces::find(netlink, interfaces, &addresses, &Placements::new())?
             .into_iter()

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use phalanx_flow::MemberId;
+use phalanx_linux::{Mac, Neighbour, Netlink};
 use phalanx_membership::View;
-use phalanx_netlink::{Mac, Neighbour, Netlink};
 use phalanx_status::{Code, Condition, Severity, Subject, condition, named};
 
 use super::conflict_detection::{Claimant, ConflictDetector};

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use phalanx_netlink::{Family, Lookup, Netlink, RouteKind};
+use phalanx_linux::{Family, Lookup, Netlink, RouteKind};
 use rustix::fs::Access;
 
 use crate::host::request_file::{self, RequestFile};

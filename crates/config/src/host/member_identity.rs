@@ -5,7 +5,7 @@ use std::hash::Hasher;
 use std::net::{IpAddr, SocketAddr};
 
 use phalanx_flow::MemberId;
-use phalanx_netlink::RouteKind;
+use phalanx_linux::RouteKind;
 use siphasher::sip::SipHasher24;
 
 use crate::host::source_address;

@@ -5,7 +5,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use phalanx_netlink::{Family, remote_addresses};
+use phalanx_linux::{Family, remote_addresses};
 
 /// The reason why a tunnel has no outer source address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]

@@ -1,6 +1,6 @@
 //! Finds the interfaces of a Kubernetes node on which clients' packets may arrive, among those of its pods and overlays.
 
-use phalanx_netlink::{Address, Link, has_lro, nics};
+use phalanx_linux::{Address, Link, has_lro, nics};
 
 /// The most interfaces that are chosen. Each costs a receive ring of 8 MB.
 const MAX_UPLINKS: usize = 8;

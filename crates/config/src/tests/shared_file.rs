@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use phalanx_flow::MemberId;
-use phalanx_netlink::RouteKind;
+use phalanx_linux::RouteKind;
 
 use crate::fixtures::{FakeHost, SMALL};
 use crate::keys::{ClusterKey, KeyFileError};

@@ -10,10 +10,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use phalanx_admin::Subject;
 use phalanx_config::{BackendSpec, CheckTarget, Protocol, ServiceSpec, source_address};
+use phalanx_decisions::backends::{Health, expected_failures, silent_vip_causes};
 use phalanx_flow::{BackendId, Method};
 use phalanx_forwarder::Forwarder;
-use phalanx_netlink::{Lookup, RoutedSender};
-use phalanx_verdicts::{Health, expected_failures, silent_vip_causes};
+use phalanx_linux::{Lookup, RoutedSender};
 
 use self::service_port::{Answer, Port};
 use crate::Facts;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use phalanx_admin::{Code, Subject};
-use phalanx_netlink::Family;
+use phalanx_linux::Family;
 use phalanx_status::named;
 
 use crate::findings::Findings;
@@ -46,7 +46,7 @@ pub(crate) fn check(facts: &Facts, findings: &mut Findings) -> anyhow::Result<()
 }
 
 /// Returns the IP versions for which this host has a default route.
-pub(crate) fn default_routes() -> phalanx_netlink::Result<BTreeSet<u8>> {
+pub(crate) fn default_routes() -> phalanx_linux::Result<BTreeSet<u8>> {
     let mut routes = Routes::open()?;
     let destinations = [Family::V4, Family::V6].map(|family| routes.netlink.default_destination(family));
     Ok(destinations.into_iter().filter(|to| routes.hop(*to).is_some()).map(version_of).collect())

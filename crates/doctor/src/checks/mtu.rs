@@ -9,8 +9,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use phalanx_admin::Subject;
 use phalanx_flow::encap::{hand_off_overhead, overhead};
-use phalanx_netlink::classic_bpf::RET;
-use phalanx_netlink::{set_option, set_send_buffer};
+use phalanx_linux::classic_bpf::RET;
+use phalanx_linux::{set_option, set_send_buffer};
 use phalanx_status::named;
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 

@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use phalanx_admin::Subject;
 use phalanx_config::source_address::outside;
 use phalanx_flow::Method;
-use phalanx_netlink::FrameSender;
+use phalanx_linux::FrameSender;
 
 use crate::Facts;
 use crate::findings::Findings;

@@ -19,7 +19,7 @@ use phalanx_flow::packet::tcp_flags;
 use phalanx_flow::{FlowFlags, FlowKey, FlowState, Method, Record, flow_hash};
 use phalanx_forwarder::rewrite::bare_packet;
 use phalanx_forwarder::{Forwarder, ServiceKey};
-use phalanx_netlink::{Lookup, RoutedSender};
+use phalanx_linux::{Lookup, RoutedSender};
 
 use crate::Facts;
 use crate::findings::Findings;

@@ -13,7 +13,7 @@ use phalanx_flow::encap::BareSegment;
 use phalanx_flow::key::TCP;
 use phalanx_flow::packet::tcp_flags::{ACK, SYN};
 use phalanx_forwarder::rewrite::bare_packet;
-use phalanx_netlink::FrameSender;
+use phalanx_linux::FrameSender;
 use phalanx_status::named;
 
 use crate::findings::Findings;

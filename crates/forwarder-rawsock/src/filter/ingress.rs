@@ -18,9 +18,7 @@ use std::time::Duration;
 
 use phalanx_flow::key::octets;
 use phalanx_forwarder::{NextHops, Plan};
-use phalanx_netlink::{
-    BpfFilter, BpfInstruction, Error, Filter, LoadedProgram, Netlink, Result, Tcx, TcxLink,
-};
+use phalanx_linux::{BpfFilter, BpfInstruction, Error, Filter, LoadedProgram, Netlink, Result, Tcx, TcxLink};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::{NatReplies, Selection};

@@ -3,7 +3,7 @@
 //! An address is a key of 32-bit words. The search is a trie with one level for each word, and each level is a binary tree. Consecutive
 //! values of the last word become one range, so a block of VIPs costs as much as a single one.
 
-use phalanx_netlink::BpfInstruction;
+use phalanx_linux::BpfInstruction;
 
 use super::{JEQ, JGE, JGT, LD_MEM, RET, ins, skip_unless, when};
 

@@ -6,8 +6,8 @@
 use std::net::SocketAddr;
 
 use phalanx_forwarder::{NextHops, Plan};
-use phalanx_netlink::BpfInstruction;
-use phalanx_netlink::classic_bpf::{JEQ, LD_B_ABS, LD_B_IND, LD_H_ABS, LD_H_IND, LD_W_ABS, LDX_MSH, RET};
+use phalanx_linux::BpfInstruction;
+use phalanx_linux::classic_bpf::{JEQ, LD_B_ABS, LD_B_IND, LD_H_ABS, LD_H_IND, LD_W_ABS, LDX_MSH, RET};
 
 use super::nat_replies::{
     ICMP, ICMP_HEADER, IPV6_HEADER, LATER_FRAGMENT, TC, by_ethertype, either, endpoint_keys,

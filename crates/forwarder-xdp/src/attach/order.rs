@@ -1,6 +1,6 @@
 //! Keeps the tc program first on its interfaces. A program in front that accepts a packet keeps it from all later ones.
 
-use phalanx_netlink::Tcx;
+use phalanx_linux::Tcx;
 
 use super::{Attachment, Attachments, Holder};
 use crate::programs::Programs;

@@ -2,9 +2,9 @@ use std::io;
 use std::sync::OnceLock;
 
 use phalanx_config::ExpectedResponse;
+use phalanx_decisions::backends::{BackendCheck, Checks, Health, OwnAddress};
 use phalanx_status::{Problems, Severity};
 use phalanx_testkit::config::checked;
-use phalanx_verdicts::{BackendCheck, Checks, Health, OwnAddress};
 use tokio::io::DuplexStream;
 
 use super::*;

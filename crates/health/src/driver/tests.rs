@@ -1,7 +1,7 @@
 use phalanx_config::{Config, ServiceSpec};
+use phalanx_decisions::backends::{BackendCheck, Checks, Health};
 use phalanx_flow::BackendId;
 use phalanx_testkit::config::{checked, small};
-use phalanx_verdicts::{BackendCheck, Checks, Health};
 
 use super::*;
 use crate::network::source;

@@ -14,7 +14,7 @@ use etherparse::PacketBuilder;
 use phalanx_flow::key::TCP;
 use phalanx_flow::packet::{Link, parse};
 use phalanx_forwarder::ServiceKey;
-use phalanx_netlink::{Address, Lookup, Mac, MarkedSender, Netlink, ProbeTrap, TrapRules};
+use phalanx_linux::{Address, Lookup, Mac, MarkedSender, Netlink, ProbeTrap, TrapRules};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::local_delivery::redirect::is_neighbour;

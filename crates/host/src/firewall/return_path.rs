@@ -9,8 +9,8 @@
 use std::os::fd::OwnedFd;
 
 use phalanx_forwarder::firewall::Marks;
-use phalanx_netlink::classic_bpf::{JEQ, LD_W_ABS, MARK, RET};
-use phalanx_netlink::{BpfFilter, BpfInstruction, Filter, LOOPBACK, Link, Netlink};
+use phalanx_linux::classic_bpf::{JEQ, LD_W_ABS, MARK, RET};
+use phalanx_linux::{BpfFilter, BpfInstruction, Filter, LOOPBACK, Link, Netlink};
 
 /// The filters' priority, by which `phalanx detach` finds them.
 const PRIORITY: u16 = 0x5052;

@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use phalanx_config::{Config, ForwarderKind};
 use phalanx_forwarder::firewall::{MAX_INTERFACES, Marks};
 use phalanx_forwarder::{Forwarder, ServiceSettings};
-use phalanx_netlink::{
+use phalanx_linux::{
     Address, DetourRules, Entrance, Family, HiddenRoutes, InputDetour, KERNEL, LOCAL_TABLE, LOOPBACK, Link,
     Netlink, NextHop, Ports, Route, RouteKind, Tun, bond_port_macs,
 };
@@ -191,7 +191,7 @@ impl Setup {
             entrances,
             ports: needs.asked.clone(),
             exempt_ports: needs.exempt.clone(),
-            senders: needs.members.iter().copied().map(phalanx_netlink::Mac).collect(),
+            senders: needs.members.iter().copied().map(phalanx_linux::Mac).collect(),
             served: needs.served.clone(),
             translated: needs.has_nat.then(|| own.filter(|own| vips.contains(own)).collect()),
             cleared_marks: if self.kind.is_in_kernel() { Vec::new() } else { self.injected_marks() },

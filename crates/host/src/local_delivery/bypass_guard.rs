@@ -9,7 +9,7 @@
 //! a container publishes on this host. On a bridge, the table therefore also exempts the same frames from connection tracking.
 
 use phalanx_config::Config;
-use phalanx_netlink::{Link, Mac, Netlink, Ports, SenderFilter, SenderRules};
+use phalanx_linux::{Link, Mac, Netlink, Ports, SenderFilter, SenderRules};
 
 /// The most drop rules. The kernel tries each one for every packet that the host receives from a sender that is no member.
 const MAX_RULES: usize = 128;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use phalanx_netlink::{Link, Netlink};
+use phalanx_linux::{Link, Netlink};
 
 use super::read_sysctl;
 
@@ -14,7 +14,7 @@ use super::read_sysctl;
 struct Setting {
     name: &'static str,
     is_right: fn(i32) -> bool,
-    set: fn(&mut Netlink, u32) -> phalanx_netlink::Result<()>,
+    set: fn(&mut Netlink, u32) -> phalanx_linux::Result<()>,
 }
 
 const FOR_ARP: [Setting; 2] = [
@@ -37,7 +37,7 @@ pub(crate) struct InterfaceSettings(BTreeMap<String, i32>);
 
 impl InterfaceSettings {
     /// Applies all settings.
-    pub(crate) fn apply(&mut self, netlink: &mut Netlink, link: &Link) -> phalanx_netlink::Result<()> {
+    pub(crate) fn apply(&mut self, netlink: &mut Netlink, link: &Link) -> phalanx_linux::Result<()> {
         self.keep_arp_silent(netlink, link)?;
         self.accept_own_packets(netlink, link)
     }
@@ -47,7 +47,7 @@ impl InterfaceSettings {
         &mut self,
         netlink: &mut Netlink,
         link: &Link,
-    ) -> phalanx_netlink::Result<()> {
+    ) -> phalanx_linux::Result<()> {
         self.change(netlink, link, FOR_ARP)
     }
 
@@ -56,7 +56,7 @@ impl InterfaceSettings {
         &mut self,
         netlink: &mut Netlink,
         link: &Link,
-    ) -> phalanx_netlink::Result<()> {
+    ) -> phalanx_linux::Result<()> {
         self.change(netlink, link, FOR_OWN_PACKETS)
     }
 
@@ -65,7 +65,7 @@ impl InterfaceSettings {
         netlink: &mut Netlink,
         link: &Link,
         settings: [Setting; 2],
-    ) -> phalanx_netlink::Result<()> {
+    ) -> phalanx_linux::Result<()> {
         for Setting { name, is_right, set } in settings {
             let path = |interface: &str| format!("/proc/sys/net/ipv4/conf/{interface}/{name}");
             let [all, own] = ["all", &link.name].map(|interface| read_sysctl(&path(interface)).unwrap_or(0));

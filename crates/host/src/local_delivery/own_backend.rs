@@ -15,7 +15,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use anyhow::Context as _;
 use phalanx_forwarder::NextHop;
-use phalanx_netlink::{Netlink, Veth, capture_ipv4, merge_received};
+use phalanx_linux::{Netlink, Veth, capture_ipv4, merge_received};
 
 use super::{DeliveryDevice, MTU, PLACEHOLDER_ADDRESS, redirect, reflector, second_mac};
 
@@ -77,7 +77,7 @@ impl Drop for OwnBackend {
 
 /// Lets this member's health checks out of the host's tunnel devices: the kernel's, and those with the placeholder
 /// address, such as that of `phalanx decap`.
-pub(crate) fn accept_own_checks_from_tunnels(netlink: &mut Netlink) -> phalanx_netlink::Result<()> {
+pub(crate) fn accept_own_checks_from_tunnels(netlink: &mut Netlink) -> phalanx_linux::Result<()> {
     let mut addresses = netlink.addresses()?;
     addresses.retain(|address| address.address == PLACEHOLDER_ADDRESS);
     for link in netlink.links()?.iter().filter(|link| link.up) {
@@ -113,7 +113,7 @@ fn remove_pair(netlink: &mut Netlink) -> bool {
 }
 
 /// Sets `accept_local`, and returns true if that is a change. Each write causes a link event, and so another call.
-pub(super) fn accept_local(netlink: &mut Netlink, index: u32) -> phalanx_netlink::Result<bool> {
+pub(super) fn accept_local(netlink: &mut Netlink, index: u32) -> phalanx_linux::Result<bool> {
     let is_missing = !netlink.source_validation(index)?.accept_local;
     if is_missing {
         netlink.set_accept_local(index)?;

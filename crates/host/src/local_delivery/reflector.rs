@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use phalanx_netlink::classic_bpf::{JEQ, LD_H_ABS, LD_W_ABS, RET};
-use phalanx_netlink::{BpfFilter, BpfInstruction, Filter, Mac, Netlink, Reachability, has_tcx_on_egress};
+use phalanx_linux::classic_bpf::{JEQ, LD_H_ABS, LD_W_ABS, RET};
+use phalanx_linux::{BpfFilter, BpfInstruction, Filter, Mac, Netlink, Reachability, has_tcx_on_egress};
 
 /// The filters' priority, by which `phalanx detach` finds them.
 const PRIORITY: u16 = 0x5051;
@@ -132,7 +132,7 @@ fn ensure_entry(
     netlink: &mut Netlink,
     address: IpAddr,
     (index, mac): Interface,
-) -> phalanx_netlink::Result<bool> {
+) -> phalanx_linux::Result<bool> {
     match netlink.neighbour(index, address)? {
         Some(entry) if entry.is_fixed() => return Ok(false),
         Some(entry) if entry.mac == Some(Mac(mac)) && entry.state == Reachability::Reachable => {}

@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use phalanx_netlink::{EthernetSocket, LoadedProgram, Mac, Netlink, Waker};
+use phalanx_linux::{EthernetSocket, LoadedProgram, Mac, Netlink, Waker};
 use phalanx_status::lock;
 
 use crate::poller::{Event, Poller};

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use phalanx_control::Destinations;
-use phalanx_netlink::{Address, Hop, Lookup, Netlink};
+use phalanx_linux::{Address, Hop, Lookup, Netlink};
 
 /// Keeps the value of [`phalanx_forwarder::NextHops::client_subnets`].
 pub(super) struct ClientSubnets {
@@ -58,7 +58,7 @@ fn client_subnets(own: &[Address], to_backends: &[Hop]) -> Vec<IpNet> {
 
 #[cfg(test)]
 mod tests {
-    use phalanx_netlink::RouteKind;
+    use phalanx_linux::RouteKind;
 
     use super::*;
 

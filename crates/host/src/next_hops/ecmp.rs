@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use phalanx_flow::encap::ECMP_BUCKETS;
 use phalanx_forwarder::{NextHop, NextHopGroup, NextHops};
-use phalanx_netlink::Waker;
+use phalanx_linux::Waker;
 use phalanx_status::lock;
 
 /// Whether each router that is a BGP peer is usable, by its interface index and address.

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use phalanx_netlink::Waker;
+use phalanx_linux::Waker;
 use phalanx_status::lock;
 
 /// Any host on the LAN can claim to have a bond, so their number is limited.

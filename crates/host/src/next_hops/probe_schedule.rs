@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use phalanx_netlink::Reachability;
+use phalanx_linux::Reachability;
 
 /// The interval for a neighbour that answers. With DSR the member sees no replies, and would not notice a changed MAC
 /// address otherwise.

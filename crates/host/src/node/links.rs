@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use phalanx_config::{Config, source_address};
-use phalanx_netlink::{Hop, Lookup, Netlink, RouteKind};
+use phalanx_linux::{Hop, Lookup, Netlink, RouteKind};
 
 use crate::local_delivery::loosen_reverse_path;
 
@@ -29,7 +29,7 @@ pub fn default_gateways() -> Vec<IpAddr> {
 /// another one. With `l2`, other members forward all clients' packets to that interface, wherever they arrived.
 ///
 /// The setting stays when the member stops, because the node keeps receiving such packets.
-pub fn accept_forwarded_clients(netlink: &mut Netlink, config: &Config) -> phalanx_netlink::Result<()> {
+pub fn accept_forwarded_clients(netlink: &mut Netlink, config: &Config) -> phalanx_linux::Result<()> {
     let Some(kubernetes) = config.kubernetes.as_ref().filter(|_| config.forwarder.interfaces.len() > 1)
     else {
         return Ok(());

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use phalanx_config::Config;
 use phalanx_flow::encap::{GENEVE_LENGTH, HandOffHeader, hand_off_bytes};
 use phalanx_flow::segmentation_offload::fill_checksum;
-use phalanx_netlink::{Netlink, capture_sent_resets};
+use phalanx_linux::{Netlink, capture_sent_resets};
 
 use crate::poller::Poller;
 

@@ -12,7 +12,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use anyhow::Context as _;
 use phalanx_config::GUE_PORT;
-use phalanx_netlink::TunnelReceiver;
+use phalanx_linux::TunnelReceiver;
 
 use crate::decapsulation::{TunInjector, inner_packet};
 use crate::local_delivery::own_backend::OWN_TUNNEL_SOURCE;

@@ -53,7 +53,7 @@ mod tests {
     #[tokio::test]
     async fn mss_is_that_of_the_syn_ack() {
         let socket = TcpSocket::new_v4().unwrap();
-        phalanx_netlink::set_option(&socket, libc::IPPROTO_TCP, libc::TCP_MAXSEG, &1300).unwrap();
+        phalanx_linux::set_option(&socket, libc::IPPROTO_TCP, libc::TCP_MAXSEG, &1300).unwrap();
         socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let listener = socket.listen(1).unwrap();
         let server = listener.local_addr().unwrap();

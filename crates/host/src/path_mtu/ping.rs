@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use phalanx_netlink::set_option;
+use phalanx_linux::set_option;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsFd as _;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use phalanx_netlink::{Route, RouteKind, Veth};
+use phalanx_linux::{Route, RouteKind, Veth};
 
 use super::{Channel, Fault};
 use crate::fault_injection::LinkFault;

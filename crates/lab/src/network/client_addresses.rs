@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use anyhow::Result;
-use phalanx_netlink::{NextHop, Route};
+use phalanx_linux::{NextHop, Route};
 
 use super::{CLIENT_LINK, World, add_to_loopback, clients_of, host_prefix};
 

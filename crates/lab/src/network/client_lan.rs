@@ -8,7 +8,7 @@
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result};
-use phalanx_netlink::{Address, Route};
+use phalanx_linux::{Address, Route};
 
 use super::{Builder, Host, Topology, World};
 use crate::topology::vip_subnet;

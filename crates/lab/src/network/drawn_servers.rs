@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 
 use anyhow::Result;
 use phalanx_flow::Method;
-use phalanx_netlink::{Family, NextHop, Route, Rule};
+use phalanx_linux::{Family, NextHop, Route, Rule};
 use socket2::SockRef;
 
 use super::{BACKLOG, FORWARDING, Host, INTERFACE, World};

@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::Result;
-use phalanx_netlink::{Address, Route, RouteKind};
+use phalanx_linux::{Address, Route, RouteKind};
 
 use super::{Builder, COMMON, FORWARDING, Host, World, add_to_loopback, v4, v6};
 use crate::netns::Netns;

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 use anyhow::Result;
-use phalanx_netlink::{Address, NextHop, Route};
+use phalanx_linux::{Address, NextHop, Route};
 
 use super::fabric::inter_site_link;
 use super::{Host, SiteNamespaces, Topology, WorldOptions, clients_of, service_address};

@@ -8,7 +8,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context as _, Result};
-use phalanx_netlink::{Route, RouteKind};
+use phalanx_linux::{Route, RouteKind};
 
 use super::{Builder, Host, INTERFACE, World, host_prefix};
 use crate::services::nat_port;

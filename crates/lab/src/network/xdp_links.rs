@@ -3,7 +3,7 @@
 use std::os::fd::OwnedFd;
 
 use anyhow::{Context as _, Result};
-use phalanx_netlink::prepare_xdp_peer;
+use phalanx_linux::prepare_xdp_peer;
 
 use super::{CLIENT_INTERFACE, INTERFACE, World, client_lan};
 use crate::netns::Netns;

@@ -7,11 +7,11 @@ use std::process::{Command, Stdio};
 use std::{env, fs};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use phalanx_host::PLACEHOLDER_ADDRESS;
 use rustix::thread::{CapabilitySet, capabilities};
 use serde::Deserialize;
 
 use super::steps::{Action, LABEL, Step, Sysctl, Tunnel, gue_listing};
-use phalanx_host::PLACEHOLDER_ADDRESS;
 
 /// Searched after `PATH`, which often lacks them for users other than root.
 const SYSTEM_DIRECTORIES: [&str; 2] = ["/usr/sbin", "/sbin"];
@@ -180,7 +180,7 @@ fn is_loaded(module: &str) -> bool {
 }
 
 fn is_loadable(module: &str) -> bool {
-    let list = fs::read_to_string(format!("/lib/modules/{}/modules.dep", phalanx_netlink::kernel_release()));
+    let list = fs::read_to_string(format!("/lib/modules/{}/modules.dep", phalanx_linux::kernel_release()));
     list.is_ok_and(|list| list.contains(&format!("/{module}.ko")))
 }
 

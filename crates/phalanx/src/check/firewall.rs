@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind};
 
 use phalanx_config::{BypassFirewall, Config, first};
 use phalanx_host::firewall::{check_kernel, has_filter};
-use phalanx_netlink::{Netlink, Tun};
+use phalanx_linux::{Netlink, Tun};
 
 /// The remedies for a missing TUN device.
 const PROVIDE_TUN: &str =

@@ -10,17 +10,17 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use phalanx_advertise::ClosedVips;
 use phalanx_config::ServiceSpec;
+use phalanx_decisions::member::firewall::{FirewallTests, HostSetup, MAX_CLIENTS, Outcome, made_up_clients};
 use phalanx_flow::key::TCP;
 use phalanx_flow::{FlowState, MemberId, Record};
 use phalanx_forwarder::{Forwarder, ScanCursor, ServiceKey};
 use phalanx_host::firewall::{Firewall, Probe};
+use phalanx_linux::Netlink;
 use phalanx_membership::Release;
-use phalanx_netlink::Netlink;
 use serde::{Deserialize, Serialize};
 
 use super::peer_rpc::{self, Limits};
 use super::peers::Peers;
-use super::policy::firewall::{FirewallTests, HostSetup, MAX_CLIENTS, Outcome, made_up_clients};
 use super::state_snapshot::{DaemonState, Status};
 
 /// The interval at which the task looks for work, and the shorter one while a starting member waits for its first test.

@@ -11,6 +11,8 @@ use phalanx_config::{Config, ForwarderKind};
 use phalanx_control::nat_reply_exchange::NatReplyExchange;
 use phalanx_control::overrides::OverrideExchange;
 use phalanx_control::{Control, Planner};
+use phalanx_decisions::backends::HealthStatusHandle;
+use phalanx_decisions::sites::used_paths;
 use phalanx_flow::BackendId;
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_forwarder::{Forwarder, SendError};
@@ -22,7 +24,6 @@ use phalanx_host::{InterfaceDriver, NextHopDriver, PathMtuDriver, tc_ingress_mon
 use phalanx_membership::Digest;
 use phalanx_replication::Replicator;
 use phalanx_status::{Lease, Problems, Readiness};
-use phalanx_verdicts::HealthStatusHandle;
 use tokio::sync::mpsc;
 
 use super::address_check::AddressChecker;
@@ -45,16 +46,15 @@ use super::forwarder::Choice;
 use super::kubernetes::Kubernetes;
 use super::membership::{MembershipDriver, MembershipEvent, XDP_LEASE};
 use super::peers::{Identity, Peers};
-use super::policy::sites::used_paths;
 use super::reconcile::Reconciler;
 use super::reloader::Reloader;
 use super::restart_checkpoint::{self, Resumed};
 use super::signals::{self, Termination};
 use super::state_snapshot::{DaemonState, Status, loss_risks};
-use super::status::{CatalogDaemon, MemberHandle, Queries, Source, handshake_problems};
 use super::stored_state::StoredState;
 use super::supervisor::Supervisor;
 use super::watcher::Watcher;
+use crate::daemon::queries::{CatalogDaemon, MemberHandle, Queries, Source, handshake_problems};
 
 /// The sources of requests that exist before the member does.
 pub(super) struct Requesters<'a> {

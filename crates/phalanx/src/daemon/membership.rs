@@ -11,29 +11,27 @@
 use std::collections::HashMap;
 use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::AsFd as _;
-use std::sync::Arc;
-use std::sync::mpsc as std_mpsc;
+use std::sync::{Arc, mpsc as std_mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
 use phalanx_advertise::ClusterProbe;
+use phalanx_decisions::backends::LONG_PAUSE;
+use phalanx_decisions::member::membership_rounds;
 use phalanx_flow::{MemberId, MemberSlot};
 use phalanx_forwarder::Forwarder;
+use phalanx_linux::Waker;
 use phalanx_membership::{
     Config, Counters, Digest, Directory, DirectoryEvent, Echoes, Event, KeyRing, MemberState, Membership,
     Metadata, PushPullError, Refusal, SharedSettings, Sign, View, Warning,
 };
-use phalanx_verdicts::LONG_PAUSE;
+use phalanx_status::{FORWARDER_DEAD, Lease, PauseMonitor, Problems, Reporter};
 use tokio::sync::{mpsc, oneshot};
 
 use super::clock_steps::Step;
 use super::compatibility::CompatibilityMonitor;
 use super::peers::Peers;
-use super::policy::members::membership_rounds;
-use phalanx_netlink::Waker;
-use phalanx_status::Problems;
-use phalanx_status::{FORWARDER_DEAD, Lease, PauseMonitor, Reporter};
 
 mod path_test;
 mod relay;

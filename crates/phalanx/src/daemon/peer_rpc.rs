@@ -12,10 +12,10 @@ use phalanx_control::overrides::{
     WireSuspension, absent_as_empty,
 };
 use phalanx_control::peer_replies::{NoReply, Replies};
+use phalanx_decisions::backends::{ServiceBackend, Vote};
 use phalanx_flow::{MemberId, Record};
 use phalanx_forwarder::{NatReply, ServiceKey};
 use phalanx_status::named;
-use phalanx_verdicts::{ServiceBackend, Vote};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use tokio::sync::oneshot;
@@ -74,7 +74,7 @@ requests! {
     /// Asks for the receiver's record of the flow with this client, VIP and IP protocol number.
     Flow(SocketAddr, SocketAddr, u8) -> Option<HeldFlow>;
     /// Asks whether the receiver reaches backends of these services.
-    Serves(Vec<ServiceKey>) -> phalanx_fitness::Serves;
+    Serves(Vec<ServiceKey>) -> phalanx_decisions::member::fitness::Serves;
     /// Carries all of the sender's overrides.
     Overrides(WireOverrides) -> OverridesReply;
     /// Asks for the receiver's vote on each of these backends.
@@ -102,7 +102,7 @@ requests! {
     /// Like [`Connections`], and also asks for the numbers of connections by the client's prefix.
     TopClients(Vec<u32>, phalanx_status::Selection, phalanx_status::Grouping) -> Option<(phalanx_status::Share, phalanx_status::Tally)>;
     /// Asks for the recent outcomes of the handshakes with these services' backends.
-    Handshakes(std::collections::BTreeSet<ServiceKey>) -> Vec<(ServiceBackend, phalanx_status::handshakes::Evidence)>;
+    Handshakes(std::collections::BTreeSet<ServiceKey>) -> Vec<(ServiceBackend, phalanx_decisions::handshakes::Evidence)>;
     /// Asks for the results of the receiver's `phalanx doctor` tests, at most this many milliseconds old.
     Examine(u64) -> Json<Option<(u64, Vec<phalanx_admin::DoctorCheck>)>>;
     /// Asks for the receiver's time and MAC addresses.
@@ -112,9 +112,9 @@ requests! {
     /// Has the receiver forget the failed member with this ID, and asks whether it was listed.
     Forget(u32) -> bool;
     /// Asks for the flows of this service that the receiver owns, by backend.
-    CountFlows(ServiceKey) -> super::status::FlowCount;
+    CountFlows(ServiceKey) -> super::queries::FlowCount;
     /// Has the receiver evict some of its flows.
-    Evict(super::status::EvictionOrder) -> bool;
+    Evict(super::queries::EvictionOrder) -> bool;
     /// Like [`Connections`], with the addresses and ports that backends see with source NAT.
     SourcedConnections(Vec<u32>, phalanx_status::Selection, Option<SocketAddr>) -> Option<SourcedShare>;
     /// Has the receiver release the pins that this service had before this timestamp.
@@ -123,7 +123,7 @@ requests! {
     WatchSegments(phalanx_doctor::Watch) -> Option<[bool; 2]>;
     /// Like [`Serves`]. The receiver serves one of the second list only if it also reaches its clients, and has a route to
     /// the one that is named.
-    ServesClients(Vec<ServiceKey>, Vec<(ServiceKey, Option<IpAddr>)>) -> phalanx_fitness::Serves;
+    ServesClients(Vec<ServiceKey>, Vec<(ServiceKey, Option<IpAddr>)>) -> phalanx_decisions::member::fitness::Serves;
     /// Like [`PushPull`], for the directory of all sites.
     DirectoryState(Vec<u8>) -> Opaque;
     /// Has the receiver act for its site.
@@ -139,7 +139,7 @@ requests! {
     /// Asks which VIPs the receiver's firewall is closed for, and which clients it has admitted. Since 0.10.
     Firewall() -> super::firewall_tests::FirewallReport;
     /// Asks whether the receiver's firewall admits each of these clients. Since 0.10.
-    FirewallAdmits(Vec<super::status::firewalls::Trial>) -> Option<Vec<bool>>;
+    FirewallAdmits(Vec<super::queries::firewalls::Trial>) -> Option<Vec<bool>>;
     /// Asks for the idle time and the age of the receiver's record of each of these flows. Since 0.10.
     FlowTimes(Vec<phalanx_status::Flow>) -> Vec<Option<phalanx_status::FlowTimes>>;
 }

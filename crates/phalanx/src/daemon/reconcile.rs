@@ -15,10 +15,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use phalanx_config::{Config, EffectiveServices};
+use phalanx_decisions::backends::Verdicts;
 use phalanx_forwarder::Block;
 use phalanx_membership::{Metadata, View};
 use phalanx_services::Effective;
-use phalanx_verdicts::Verdicts;
 
 mod derive;
 mod inputs;

@@ -7,10 +7,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use phalanx_admin::{Order, RebalanceOrder};
+pub(super) use phalanx_decisions::sites::site_replies::{Description, MemberShare, SiteReply};
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_membership::{ClusterView, MemberState};
-pub(super) use phalanx_policy::sites::site_replies::{Description, MemberShare, SiteReply};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 

@@ -10,15 +10,14 @@ use phalanx_advertise::{Advertisements, Advertiser, BgpSpeaker, Routes};
 use phalanx_config::{BackendSpec, EffectiveServices, ServiceSpec, counted};
 use phalanx_control::overrides::Overrides;
 use phalanx_control::{ChangedFlows, CompletedHandshakes, Control, TableRanking};
+use phalanx_decisions::backends::{HealthStatusHandle, HealthTable};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{BackendId, MemberId, Record};
 use phalanx_forwarder::ServiceKey;
 use phalanx_membership::{ClusterView, View};
 use phalanx_replication::{Ranking as _, TransferProgress};
-use phalanx_status::{Holders, Lease, Problems, Readiness, named};
-use phalanx_verdicts::{HealthStatusHandle, HealthTable};
-
 use phalanx_services::{Configured, Effective};
+use phalanx_status::{Holders, Lease, Problems, Readiness, named};
 
 /// The counters that the daemon's tasks and threads maintain for the admin API.
 #[derive(Clone, Debug, Default)]
@@ -155,12 +154,12 @@ impl Status {
 
     /// Whether a backend is ejected because its handshakes fail.
     pub(super) fn is_ejected(&self, service: &ServiceSpec, backend: &BackendSpec) -> bool {
-        super::policy::backends::ejection::is_ejected(Instant::now(), service, backend, &self.overrides)
+        phalanx_decisions::handshakes::ejection::is_ejected(Instant::now(), service, backend, &self.overrides)
     }
 
     /// Returns true if `on_recovery = "stay"` keeps the backend drained.
     pub(super) fn is_on_standby(&self, service: &ServiceSpec, backend: &BackendSpec) -> bool {
-        super::policy::actions::has_standby_drain(Instant::now(), service, backend, &self.overrides)
+        phalanx_decisions::actions::has_standby_drain(Instant::now(), service, backend, &self.overrides)
     }
 
     /// The owner and the backups of a record's flow.
@@ -240,7 +239,7 @@ pub(super) fn loss_risks(status: &Status, local: MemberId) -> Vec<String> {
     }
     // A second server would never pass, and a restart of the daemon leaves the primary running.
     let services = status.services.iter().filter(|service| !service.is_primary_only());
-    let served = super::policy::backends::server_roles::served_only_by(local, services, &status.health);
+    let served = phalanx_decisions::backends::server_roles::served_only_by(local, services, &status.health);
     reasons
         .extend(served.map(|service| format!("no other member has a usable server for service {service}")));
     if let Some(service) = &status.awaited_server {

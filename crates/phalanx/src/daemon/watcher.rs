@@ -5,15 +5,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use phalanx_advertise::Advertisements;
+use phalanx_decisions::backends::{BackendCheck, HealthStatusHandle};
+use phalanx_decisions::problems::status_problems::{
+    FailedBackend, HealthSource, Snapshot, conditions, excuse,
+};
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_services::CatalogHandle;
 use phalanx_status::Reporter;
-use phalanx_verdicts::{BackendCheck, HealthStatusHandle};
 
-use super::policy::status_problems::{FailedBackend, HealthSource, Snapshot, conditions, excuse};
 use super::reloader::Reloader;
 use super::state_snapshot::{DaemonState, Status};
-use super::status::Incidents;
+use crate::daemon::queries::Incidents;
 
 const WATCH_EVERY: Duration = Duration::from_secs(1);
 

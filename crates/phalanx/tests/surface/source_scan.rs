@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 /// Returns the directories of the crates whose log events can come from the daemon, sorted by name.
 pub(crate) fn daemon_crates(crates: &Path) -> Vec<PathBuf> {
     let mut directories = sorted_entries(crates);
-    directories.retain(|path| !["lab", "sim", "testkit"].iter().any(|name| path.ends_with(name)));
+    directories.retain(|path| !path.ends_with("lab"));
     directories
 }
 

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use phalanx_integration::program;
 use phalanx_lab::metrics;
-use phalanx_netlink::Mac;
+use phalanx_linux::Mac;
 use serde_json::Value;
 
 use crate::network_fixture::Host;

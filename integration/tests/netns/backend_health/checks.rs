@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use phalanx_integration::server::Server;
 use phalanx_integration::{KillOnDrop, SOON, Site, stdout_of, until};
-use phalanx_netlink::Address;
+use phalanx_linux::Address;
 
 #[test]
 fn backend_without_the_vip_is_told_from_a_dead_one() {

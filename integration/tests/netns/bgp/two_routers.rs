@@ -6,7 +6,7 @@ use phalanx_integration::bgp_router::BgpRouter;
 use phalanx_integration::builder::{MTU, veth};
 use phalanx_integration::{Site, ip, nft, until};
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::prepare_xdp_peer;
+use phalanx_linux::prepare_xdp_peer;
 
 use super::{VIP, learned, problem, recipe, until_problem};
 

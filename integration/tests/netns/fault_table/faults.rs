@@ -7,7 +7,7 @@ use phalanx_integration::clients::Kind;
 use phalanx_integration::network::{Family, attach_accepting_program};
 use phalanx_integration::{forwarder, ip, nft};
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::TcxLink;
+use phalanx_linux::TcxLink;
 
 use super::Target;
 use super::recipes::{BYSTANDER, Recipe, Site};

@@ -8,7 +8,7 @@ use phalanx_integration::{SMALL_TABLE, poll_until, site, small_site};
 use phalanx_lab::netns::Netns;
 use phalanx_lab::network::{INNER_MTU, INTERFACE};
 use phalanx_lab::{Lab, LabOptions, metrics};
-use phalanx_netlink::{Mac, Veth};
+use phalanx_linux::{Mac, Veth};
 
 /// A generous timeout, because the machine may be busy.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);

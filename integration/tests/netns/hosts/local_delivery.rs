@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use phalanx_integration::{KillOnDrop, Site, backend_line, program, stdout_of, until};
 use phalanx_lab::network::{Host, INTERFACE};
-use phalanx_netlink::Address;
+use phalanx_linux::Address;
 use socket2::{MaybeUninitSlice, MsgHdr, MsgHdrMut, SockAddr, Socket};
 
 /// The chance that this many clients miss one of two servers is below one in 500 million.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use phalanx_integration::server::Server;
 use phalanx_integration::{open_directory, poll_until, site, start_members};
 use phalanx_lab::{Lab, LabOptions, metrics};
-use phalanx_netlink::Address;
+use phalanx_linux::Address;
 
 /// The chance that this many connections miss one of three backends is below one in two million.
 const CONNECTIONS: usize = 40;

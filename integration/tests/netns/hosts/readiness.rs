@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use phalanx_integration::{configuration, poll_until, site, start_members};
 use phalanx_lab::{Action, Lab, LabOptions, metrics};
-use phalanx_netlink::{Mac, Route, RouteKind};
+use phalanx_linux::{Mac, Route, RouteKind};
 use serde_json::Value;
 
 /// A generous timeout, because the machine may be busy.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use phalanx_forwarder::Forwarder as _;
 use phalanx_forwarder_rawsock::{Config, RawsockForwarder, cancel_drop_after_leaving, drop_after_leaving};
 use phalanx_integration::veth_fixture::{INTERFACE, Wire, ip, seen};
-use phalanx_netlink::{BpfFilter, BpfInstruction, LoadedProgram, Tcx};
+use phalanx_linux::{BpfFilter, BpfInstruction, LoadedProgram, Tcx};
 use phalanx_testkit::conformance::frames::frame;
 use phalanx_testkit::conformance::world::World;
 
@@ -113,7 +113,7 @@ fn without_tcx_the_drop_filter_comes_first_and_is_restored() {
     let body = || {
         drop_capabilities(true);
         let forwarder = start();
-        let mut netlink = phalanx_netlink::Netlink::open().expect("netlink");
+        let mut netlink = phalanx_linux::Netlink::open().expect("netlink");
         let filters = netlink.filters(wire.index()).expect("filters");
         let handles: Vec<u32> =
             filters.iter().map(|filter| filter.handle).filter(|handle| *handle != 0).collect();

@@ -7,7 +7,7 @@ use std::process::Command;
 use phalanx_flow::Method;
 use phalanx_integration::{PrintLogsOnPanic, configuration, output, poll_until, program, text};
 use phalanx_lab::{Action, Lab, LabOptions};
-use phalanx_netlink::{Address, Route};
+use phalanx_linux::{Address, Route};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::path_mtu::{START_TIMEOUT, TIMEOUT, options, set_link_mtu, start, uploads};

@@ -17,14 +17,13 @@ use phalanx_integration::veth_fixture::{INTERFACE, Wire, ip};
 use phalanx_testkit::conformance::frames::{OUR_MAC, ROUTER_MAC, frame};
 use phalanx_testkit::conformance::world::{HANDOFF_PORT, World};
 use pnet_datalink::{Channel, DataLinkReceiver, DataLinkSender};
-use pnet_packet::Packet as _;
 use pnet_packet::ethernet::{EtherTypes, EthernetPacket};
 use pnet_packet::ip::{IpNextHeaderProtocol, IpNextHeaderProtocols as Protocols};
 use pnet_packet::ipv4::{Ipv4Flags, Ipv4Packet};
 use pnet_packet::ipv6::Ipv6Packet;
 use pnet_packet::tcp::TcpPacket;
 use pnet_packet::udp::UdpPacket;
-use pnet_packet::{ipv4, tcp, udp};
+use pnet_packet::{Packet as _, ipv4, tcp, udp};
 
 /// The timeout for a frame on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -347,7 +346,7 @@ fn tc_output_passes_independent_parsers() {
 
 fn kernel_output_passes_independent_parsers(hook: Hook) {
     on_host(move |wire| {
-        phalanx_netlink::prepare_xdp_peer(INTERFACE).expect("offloads");
+        phalanx_linux::prepare_xdp_peer(INTERFACE).expect("offloads");
         validate_all(wire, &|plan| {
             let config = phalanx_forwarder_xdp::Config {
                 hook,

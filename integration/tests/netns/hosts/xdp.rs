@@ -11,7 +11,7 @@ use phalanx_forwarder_xdp::attach_pass;
 use phalanx_integration::{at, lossless, open_directory, poll_until, site};
 use phalanx_lab::network::{Host, INTERFACE};
 use phalanx_lab::{Action, Lab, LabOptions, Topology, metrics};
-use phalanx_netlink::{NextHop, Route, Veth, merge_received};
+use phalanx_linux::{NextHop, Route, Veth, merge_received};
 
 use super::interfaces::{TIMEOUT, recreate_interface, remove, until_it_serves, until_not_ready_because};
 

@@ -13,7 +13,7 @@ use phalanx_forwarder::rewrite::bare_packet;
 use phalanx_integration::network::{FAMILIES, Family};
 use phalanx_integration::{SOON, nft, until};
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::RoutedSender;
+use phalanx_linux::RoutedSender;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 
 use super::source_nat::ANSWER_ARP;

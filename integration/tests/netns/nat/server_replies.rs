@@ -11,7 +11,7 @@ use phalanx_forwarder::rewrite::bare_packet;
 use phalanx_integration::network::{FAMILIES, Family};
 use phalanx_integration::{SOON, until};
 use phalanx_lab::metrics;
-use phalanx_netlink::RoutedSender;
+use phalanx_linux::RoutedSender;
 
 use super::echo::Connection;
 use super::source_nat::{ANSWER_ARP, prefix};

@@ -8,11 +8,10 @@ use phalanx_flow::encap::BareSegment;
 use phalanx_flow::key::TCP;
 use phalanx_flow::packet::tcp_flags;
 use phalanx_forwarder::rewrite::bare_packet;
-use phalanx_integration::ip;
 use phalanx_integration::network::{FAMILIES, Family};
-use phalanx_integration::{text, until};
+use phalanx_integration::{ip, text, until};
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::RoutedSender;
+use phalanx_linux::RoutedSender;
 use serde_json::Value;
 
 use super::echo::Connection;

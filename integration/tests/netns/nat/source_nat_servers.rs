@@ -5,10 +5,9 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use phalanx_integration::ip;
 use phalanx_integration::network::{FAMILIES, Family};
-use phalanx_integration::{SOON, nft, until};
-use phalanx_netlink::switch_offloads_off;
+use phalanx_integration::{SOON, ip, nft, until};
+use phalanx_linux::switch_offloads_off;
 use socket2::SockRef;
 
 use super::echo::{Connection, start_server};

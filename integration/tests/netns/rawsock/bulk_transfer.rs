@@ -19,7 +19,7 @@ use phalanx_integration::builder::{MTU, add_address, bridge, plug};
 use phalanx_integration::veth_fixture::ip;
 use phalanx_integration::{received_packets, start_decapsulator};
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::{Address, Mac, NextHop as Hop, Route, is_kernel_at_least, switch_offloads_off};
+use phalanx_linux::{Address, Mac, NextHop as Hop, Route, is_kernel_at_least, switch_offloads_off};
 use phalanx_testkit::conformance::world::World;
 
 const GUE_PORT: u16 = 6080;

@@ -10,7 +10,7 @@ use phalanx_forwarder::engine::TableLimits;
 use phalanx_forwarder_rawsock::{Config, RawsockForwarder};
 use phalanx_integration::veth_fixture::{INTERFACE, Wire, ip, seen};
 use phalanx_integration::{open_directory, program};
-use phalanx_netlink::{BpfFilter, BpfInstruction, Mac, Reachability, Tcx};
+use phalanx_linux::{BpfFilter, BpfInstruction, Mac, Reachability, Tcx};
 use phalanx_testkit::conformance::Emitted;
 use phalanx_testkit::conformance::frames::{ROUTER_MAC, frame};
 use phalanx_testkit::conformance::world::World;

@@ -7,7 +7,7 @@ use phalanx_flow::packet::{Link, parse};
 use phalanx_forwarder::{Drop, Forwarder as _, NatReply, NextHops, PlanService, ServiceSettings};
 use phalanx_forwarder_rawsock::{Config, RawsockForwarder, drop_after_leaving};
 use phalanx_integration::veth_fixture::{CLIENTS_MAC, INTERFACE, Wire, ip, seen};
-use phalanx_netlink::{Mac, NextHop, Route, RouteKind};
+use phalanx_linux::{Mac, NextHop, Route, RouteKind};
 use phalanx_testkit::conformance::Emitted;
 use phalanx_testkit::conformance::frames::{frame, ip_packet};
 use phalanx_testkit::conformance::world::{FAMILIES, World};

@@ -46,7 +46,7 @@ impl Flow {
         let server =
             site.world.backends[0].netns.enter(|| UdpSocket::bind(vip)).expect("enter").expect("bind");
         server.set_nonblocking(true).expect("a socket that does not wait");
-        phalanx_netlink::set_receive_buffer(&server, 64 << 20).expect("room for all datagrams");
+        phalanx_linux::set_receive_buffer(&server, 64 << 20).expect("room for all datagrams");
         // The router is the client, because the client's own link has no jumbo frames.
         let client = site.world.router.enter(|| UdpSocket::bind("0.0.0.0:0")).expect("enter").expect("bind");
         client.connect(vip).expect("connect");

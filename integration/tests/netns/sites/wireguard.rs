@@ -9,7 +9,7 @@ use phalanx_integration::{assert_lossless, nft, run_lab, stdout_of, until};
 use phalanx_lab::netns::Netns;
 use phalanx_lab::network::World;
 use phalanx_lab::{Lab, LabOptions};
-use phalanx_netlink::{NextHop, Route};
+use phalanx_linux::{NextHop, Route};
 
 const PAGE: &str = include_str!("../../../../docs/set-up/sites.md");
 

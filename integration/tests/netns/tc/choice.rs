@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_integration::{Connection, Site, until};
 use phalanx_lab::network::INTERFACE;
-use phalanx_netlink::{BpfInstruction, LoadedProgram, Tcx};
+use phalanx_linux::{BpfInstruction, LoadedProgram, Tcx};
 
 use super::{configure_kind, untuned_with};
 

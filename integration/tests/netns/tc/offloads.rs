@@ -7,7 +7,7 @@ use std::time::Duration;
 use phalanx_integration::builder::{MTU, cable};
 use phalanx_integration::{KillOnDrop, SOON, Site, hosts, ip, program, stdout_of, transfer_both_ways, until};
 use phalanx_lab::network::{INNER_MTU, INTERFACE, WorldOptions};
-use phalanx_netlink::{set_option, switch_offloads_off};
+use phalanx_linux::{set_option, switch_offloads_off};
 
 use super::{configure_kind, untuned, untuned_with};
 

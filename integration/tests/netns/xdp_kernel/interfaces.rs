@@ -16,7 +16,7 @@ use phalanx_forwarder_xdp::{StartError, XdpForwarder, attach_pass, attached_prog
 use phalanx_integration::open_directory;
 use phalanx_lab::bpffs::Pins;
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::{Mac, Veth};
+use phalanx_linux::{Mac, Veth};
 use phalanx_testkit::conformance::frames::OUR_MAC;
 use phalanx_testkit::conformance::world::World;
 use socket2::Socket;

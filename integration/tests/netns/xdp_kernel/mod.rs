@@ -30,7 +30,7 @@ use phalanx_forwarder_xdp::{Config, StartError, XdpForwarder, pinned_entries};
 use phalanx_integration::open_directory;
 use phalanx_lab::bpffs::Pins;
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::{Mac, Veth, merge_received, prepare_xdp_peer};
+use phalanx_linux::{Mac, Veth, merge_received, prepare_xdp_peer};
 use phalanx_testkit::conformance::frames::{OUR_MAC, frame};
 use phalanx_testkit::conformance::world::{OUR_ADDRESS, World, backends, ip};
 use socket2::{Domain, Socket, Type};

@@ -6,7 +6,7 @@ use std::process::Command;
 use phalanx_flow::checksum;
 use phalanx_flow::packet::{Link, parse};
 use phalanx_forwarder::{NatReply, Plan};
-use phalanx_netlink::{Address, NextHop, Reachability, Route};
+use phalanx_linux::{Address, NextHop, Reachability, Route};
 use phalanx_testkit::conformance::world::{FAMILIES, Family};
 
 use super::*;

@@ -5,10 +5,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use phalanx_flow::decide::Outcome;
-use phalanx_forwarder::Forwarder as _;
 use phalanx_forwarder::engine::TableLimits;
-use phalanx_forwarder::{FlowTable as _, Plan, RowSet};
-use phalanx_netlink::{Address, Mac, NextHop, Route};
+use phalanx_forwarder::{FlowTable as _, Forwarder as _, Plan, RowSet};
+use phalanx_linux::{Address, Mac, NextHop, Route};
 use phalanx_testkit::conformance::world::{OUR_ADDRESS, World, ip};
 
 use super::{XDP_TX, ack, run_on_two_cpus, start, syn};

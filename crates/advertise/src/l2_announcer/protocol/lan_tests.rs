@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use phalanx_netlink::Family;
+use phalanx_linux::Family;
 
 use super::*;
 
@@ -112,7 +112,7 @@ impl Lan {
             self.cache.insert(address, from);
         }
         let is_unicast = header[0] != 0xff;
-        let mac = phalanx_netlink::Mac([from; 6]);
+        let mac = phalanx_linux::Mac([from; 6]);
         let received =
             DiscoveryPacket { family: Family::V4, index: 1, from: mac, is_unicast, length: packet.len() };
         for (id, (speaker, side)) in &mut self.members {

@@ -14,8 +14,8 @@ use phalanx_flow::packet::tcp_flags;
 use phalanx_flow::{BackendId, FlowKey};
 use phalanx_forwarder::Forwarder;
 use phalanx_forwarder::rewrite::bare_packet;
-use phalanx_netlink::classic_bpf::RET;
-use phalanx_netlink::{Lookup, Netlink, RoutedSender};
+use phalanx_linux::classic_bpf::RET;
+use phalanx_linux::{Lookup, Netlink, RoutedSender};
 use socket2::{Domain, SockFilter, Socket, Type};
 
 use crate::packets::header_bytes;

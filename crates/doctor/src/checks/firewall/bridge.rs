@@ -15,7 +15,7 @@ use phalanx_flow::key::TCP;
 use phalanx_flow::packet::tcp_flags;
 use phalanx_flow::{FlowKey, Method};
 use phalanx_forwarder::rewrite::bare_packet;
-use phalanx_netlink::{Family, FrameSender, Link, Mac};
+use phalanx_linux::{Family, FrameSender, Link, Mac};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::{Domain, Socket, Type};
 

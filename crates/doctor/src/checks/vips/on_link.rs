@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_admin::{Subject, VipStatus};
 use phalanx_advertise::{ArpBudget, VipQuery};
-use phalanx_netlink::{DiscoverySocket, FrameSender, Mac, Neighbour};
+use phalanx_linux::{DiscoverySocket, FrameSender, Mac, Neighbour};
 use phalanx_status::named;
 
 use super::NOT_ADVERTISING;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use phalanx_admin::Subject;
 use phalanx_advertise::Ping;
-use phalanx_netlink::{EthernetSocket, Family, Hop};
+use phalanx_linux::{EthernetSocket, Family, Hop};
 
 use super::NOT_ADVERTISING;
 use crate::Facts;

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use phalanx_netlink::BpfInstruction;
-use phalanx_netlink::classic_bpf::{JEQ, LD_B_ABS, LD_W_ABS, RET};
+use phalanx_linux::BpfInstruction;
+use phalanx_linux::classic_bpf::{JEQ, LD_B_ABS, LD_W_ABS, RET};
 
 /// The most targets in one program. The kernel lists a filter in a netlink message of one page.
 pub(super) const MAX_TARGETS: usize = 32;

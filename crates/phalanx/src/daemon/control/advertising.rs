@@ -12,12 +12,12 @@ use phalanx_advertise::{
     Trackers, WithdrawalDelay, without_local_backends,
 };
 use phalanx_config::{Config, OwnerSite};
+use phalanx_decisions::backends::HealthTable;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Forwarder;
 use phalanx_membership::{ClusterView, Digest, KeyRing, View};
 use phalanx_services::Effective;
 use phalanx_status::{Code, Problems, Reporter, Severity, condition};
-use phalanx_verdicts::HealthTable;
 
 use super::withdrawal::Withdrawal;
 use crate::daemon::peer_rpc::{self, Limits};

@@ -8,16 +8,18 @@ use std::time::Instant;
 use phalanx_config::{Active, AllDown, Balance, Config, EffectiveServices, OwnerSite, ServiceSpec};
 use phalanx_control::overrides::Overrides;
 use phalanx_control::{Control, Service};
+use phalanx_decisions::backends::health_events::Change;
+use phalanx_decisions::backends::pins::unpinned;
+use phalanx_decisions::backends::{
+    Context, HealthChange, HealthTable, Verdicts, needs_every_choice, prefers_site,
+};
+use phalanx_decisions::problems::status_problems::shared_hosts;
 use phalanx_flow::BackendId;
 use phalanx_forwarder::{ServiceKey, ServiceSettings};
 use phalanx_health::{HealthDriver, HealthError};
 use phalanx_services::Effective;
 use phalanx_status::Problems;
-use phalanx_verdicts::{Context, HealthChange, HealthTable, Verdicts, needs_every_choice, prefers_site};
 
-use crate::daemon::policy::backends::health_events::Change;
-use crate::daemon::policy::backends::pins::unpinned;
-use crate::daemon::policy::status_problems::shared_hosts;
 use crate::daemon::reconcile::{Overlay, Selection};
 
 mod report;

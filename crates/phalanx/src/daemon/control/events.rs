@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 use phalanx_admin::ChangeLevel::{self, Info, Warning as Warn};
 use phalanx_config::counted;
 use phalanx_control::Event as ControlEvent;
+use phalanx_decisions::actions::name_lookup;
+use phalanx_decisions::member::lost_members::Forgotten;
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_membership::{DownReason, Event as MemberEvent, MemberState, View, Warning};
@@ -17,8 +19,6 @@ use phalanx_status::{
 use tracing::field::display;
 
 use super::known_members::KnownMembers;
-use crate::daemon::policy::actions::name_lookup;
-use crate::daemon::policy::members::lost_members::Forgotten;
 use crate::daemon::state_snapshot::DriverCounters;
 
 /// The minimum interval between log events about one peer's full table, which refuses records in every batch.

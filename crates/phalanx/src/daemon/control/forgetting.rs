@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use phalanx_admin::Refusal;
 use phalanx_config::MemberConfig;
+use phalanx_decisions::member::lost_members::outcome_of_forgetting;
 use phalanx_flow::MemberId;
 use phalanx_membership::ClusterView;
 
@@ -11,7 +12,6 @@ use super::known_members::KnownMembers;
 use crate::daemon::operator_request::Reply;
 use crate::daemon::peer_rpc;
 use crate::daemon::peers::Peers;
-use crate::daemon::policy::members::lost_members::outcome_of_forgetting;
 
 /// An accepted `phalanx forget`.
 pub(super) struct Forgetting {

@@ -6,9 +6,9 @@
 use std::net::IpAddr;
 
 use phalanx_control::peer_replies::Replies;
-use phalanx_fitness::Serves;
+use phalanx_decisions::backends::{HealthChange, ServiceBackend, Vote};
+use phalanx_decisions::member::fitness::Serves;
 use phalanx_forwarder::NatReply;
-use phalanx_verdicts::{HealthChange, ServiceBackend, Vote};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TryRecvError;
 

@@ -7,13 +7,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::time::Instant;
 
+use phalanx_decisions::actions::name_lookup;
+use phalanx_decisions::backends::LostMember;
+use phalanx_decisions::member::lost_members::{Forgotten, LostMembers};
 use phalanx_flow::MemberId;
 use phalanx_membership::{ClusterView, DownReason, Event};
 use phalanx_status::names;
-use phalanx_verdicts::LostMember;
-
-use crate::daemon::policy::actions::name_lookup;
-use crate::daemon::policy::members::lost_members::{Forgotten, LostMembers};
 
 /// The addresses and sites of the members, and which of them are lost.
 pub(crate) struct KnownMembers {
@@ -64,7 +63,7 @@ impl KnownMembers {
     pub(super) fn lacks_route_to_peers(&self) -> bool {
         let all = self.in_view.iter().copied().chain(self.lost_addresses());
         let mut peers = all.filter(|peer| *peer != self.own_address).peekable();
-        peers.peek().is_some() && peers.all(|peer| phalanx_netlink::lacks_route(Some(self.own_address), peer))
+        peers.peek().is_some() && peers.all(|peer| phalanx_linux::lacks_route(Some(self.own_address), peer))
     }
 
     /// Iterates over the members that are confirmed dead, each with its address and the time of its failure.

@@ -10,13 +10,13 @@ use phalanx_advertise::{Advertisements, WITHDRAWN_FOR};
 use phalanx_config::{Config, ServiceSpec, counted};
 use phalanx_control::Control;
 use phalanx_control::leave_sequence::{LeaveSequence, LeaveStep};
+use phalanx_decisions::member::leave::has_successor;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_forwarder::{Counted, Forwarder, RowSet};
 use phalanx_services::StateDirectory;
 
 use crate::daemon::operator_request::Reply;
-use crate::daemon::policy::members::leave::has_successor;
 use crate::daemon::restart_checkpoint::KEPT_FOR;
 
 /// A healthy disk stores a small file within this time.

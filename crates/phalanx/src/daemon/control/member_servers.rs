@@ -15,17 +15,17 @@ use std::time::{Duration, Instant};
 
 use phalanx_advertise::{Advertisements, OwnServer, ServerOffer, ServerState};
 use phalanx_config::{Active, AllDown, BackendSpec, Config, EffectiveServices, OnMembers, ServiceSpec};
+use phalanx_decisions::backends::server_roles::Roles;
+use phalanx_decisions::backends::server_start::{ServerStart, UnprovenServer};
+use phalanx_decisions::backends::{BackendCheck, Checks, Health, HealthTable, Report};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{MemberId, Method};
 use phalanx_host::own_server::{self, Needs};
+use phalanx_linux::Ports;
 use phalanx_membership::{MemberState, View};
-use phalanx_netlink::Ports;
 use phalanx_services::PeerServers;
 use phalanx_status::named;
-use phalanx_verdicts::{BackendCheck, Checks, Health, HealthTable, Report};
 
-use crate::daemon::policy::backends::server_roles::Roles;
-use crate::daemon::policy::backends::server_start::{ServerStart, UnprovenServer};
 use crate::daemon::reconcile::OfferedServers;
 
 /// How long the server of a failed member stays listed, which is as long as the member does.

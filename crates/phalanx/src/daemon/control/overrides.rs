@@ -13,6 +13,8 @@ use phalanx_control::overrides::{
     OverrideEvent, OverrideExchange, OverrideValue, Overrides, Subject, format_value,
 };
 use phalanx_control::peer_replies::Replies;
+use phalanx_decisions::actions::configured_value::configured_value;
+use phalanx_decisions::actions::name_lookup;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::{BackendKey, Block};
 use phalanx_membership::ClusterView;
@@ -23,8 +25,6 @@ use tracing::field::{DisplayValue, display};
 
 use super::known_members::KnownMembers;
 use crate::daemon::peer_rpc::OverridesReply;
-use crate::daemon::policy::actions::configured_value::configured_value;
-use crate::daemon::policy::actions::name_lookup;
 
 /// For this long after its start, a member learns of overrides that are in the history already.
 const CATCH_UP_MS: u64 = 10_000;

@@ -1,7 +1,7 @@
 //! Finds out whether this member can still serve, although it is alive.
 //!
 //! Gossip does not notice a member that has lost its path to the backends or the clients. This module collects the
-//! member's *outage*, the services that it cannot serve, for [`phalanx_fitness`] to compare with its peers. The
+//! member's *outage*, the services that it cannot serve, for [`fitness`](phalanx_decisions::member::fitness) to compare with its peers. The
 //! resulting *verdict* says whether the member is cut off, and whether it leaves its flows or routes to a peer. The
 //! module also reports the verdict's problems to the operator.
 
@@ -17,14 +17,16 @@ use std::time::{Duration, Instant};
 use phalanx_advertise::Advertisements;
 use phalanx_config::{Config, OwnerSite};
 use phalanx_control::Control;
-use phalanx_fitness::{DemotionState, Evidence, Isolation, Outage, Queries, Query, Reports, Serves, Verdict};
+use phalanx_decisions::backends::Verdicts;
+use phalanx_decisions::member::fitness::{
+    DemotionState, Evidence, Isolation, Outage, Queries, Query, Reports, Serves, Verdict,
+};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::{Bypass, Forwarder, ServiceKey};
 use phalanx_host::NextHopDriver;
 use phalanx_membership::{View, Warning};
 use phalanx_services::Effective;
 use phalanx_status::{Impediment, Impediments, Problems, Reporter};
-use phalanx_verdicts::Verdicts;
 
 use self::client_paths::ClientPaths;
 use self::problems::{backends_unreachable, bypassed, clients_unreachable, hand_offs_lost};
@@ -129,7 +131,7 @@ impl Reachability {
             outage: &self.outage,
             contact: contact::observe(observer, &mut self.clients.gateways.netlink),
         };
-        let verdict = phalanx_fitness::judge(now, &evidence, peers, &self.verdict);
+        let verdict = phalanx_decisions::member::fitness::judge(now, &evidence, peers, &self.verdict);
         log_changes(&self.verdict, &verdict);
         self.verdict = verdict;
         self.report(now, observer);

@@ -7,14 +7,14 @@ use std::time::Instant;
 use phalanx_admin::{BackendKey, RebalanceOrder};
 use phalanx_config::{Config, ServiceSpec};
 use phalanx_control::Control;
+use phalanx_decisions::actions::rebalance;
 use phalanx_forwarder::Forwarder;
 use phalanx_membership::ClusterView;
 
 use crate::daemon::operator_request::Reply;
 use crate::daemon::peer_rpc;
 use crate::daemon::peers::Peers;
-use crate::daemon::policy::actions::rebalance;
-use crate::daemon::status::{Queries, RebalanceTarget};
+use crate::daemon::queries::{Queries, RebalanceTarget};
 
 /// The parts of the member that a rebalance needs.
 pub(super) struct Rebalance<'a> {

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use phalanx_advertise::Advertisements;
 use phalanx_config::{Balance, Config, ServiceSpec};
 use phalanx_control::Control;
+use phalanx_decisions::backends::{pins, sources};
 use phalanx_doctor::CLIENT_MTU;
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
@@ -17,7 +18,6 @@ use phalanx_status::{
 
 use super::events::{about, summarize};
 use super::links::Links;
-use crate::daemon::policy::backends::{pins, sources};
 
 /// Reports what the view, the paths and the counters show.
 pub(crate) struct Monitors {

@@ -11,13 +11,12 @@ use std::time::{Duration, Instant};
 use phalanx_admin::ChangeLevel;
 use phalanx_advertise::{Advertiser, WITHDRAWN_FOR};
 use phalanx_config::Config;
+use phalanx_decisions::member::planned_withdrawal::{ClientTraffic, Wait, WaitEnd};
+use phalanx_decisions::sites::site_return::SiteReturn;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Forwarder;
 use phalanx_membership::View;
 use phalanx_status::{EventKind, Problems, Subject};
-
-use crate::daemon::policy::members::planned_withdrawal::{ClientTraffic, Wait, WaitEnd};
-use crate::daemon::policy::sites::site_return::SiteReturn;
 
 /// The interval at which the traffic is sampled, except during the wait.
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);

@@ -10,8 +10,8 @@ use phalanx_config::Config;
 use phalanx_flow::Method;
 use phalanx_host::node::{self, ResetRelay, TunnelEnd};
 use phalanx_kubernetes::{Desired, NodeAddresses};
+use phalanx_linux::Netlink;
 use phalanx_membership::{KeyRing, MemberState, View};
-use phalanx_netlink::Netlink;
 use phalanx_services::Configured;
 use phalanx_status::{Code, Problems, Reporter, Severity, condition};
 

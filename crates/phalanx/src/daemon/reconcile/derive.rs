@@ -8,16 +8,16 @@ use std::time::Instant;
 use phalanx_advertise::{Placements, Restriction};
 use phalanx_config::{CacheMode, Config};
 use phalanx_control::overrides::Overrides;
+use phalanx_decisions::backends::server_roles::Roles;
+use phalanx_decisions::backends::{Services, Verdicts};
+use phalanx_decisions::member::gossiped_weight::{WeightInputs, gossiped_weight};
+use phalanx_decisions::member::suspension;
 use phalanx_forwarder::Block;
 use phalanx_membership::{CatalogSummary, Digest, Metadata, Release, SharedSettings};
 use phalanx_services::placements::{placements, restrictions};
 use phalanx_services::{Configured, Effective};
-use phalanx_verdicts::{Services, Verdicts};
 
 use super::{Inputs, Selection, Sources};
-use crate::daemon::policy::backends::server_roles::Roles;
-use crate::daemon::policy::members::gossiped_weight::{WeightInputs, gossiped_weight};
-use crate::daemon::policy::members::suspension;
 
 /// What should be in force.
 pub(in crate::daemon) struct Desired {

@@ -6,12 +6,12 @@ use std::time::Instant;
 
 use phalanx_advertise::Offer;
 use phalanx_control::overrides::Overrides;
+use phalanx_decisions::backends::server_roles::Roles;
 use phalanx_flow::MemberId;
 use phalanx_membership::{CatalogSummary, OfferSummary, View};
 use phalanx_services::PeerServers;
 
 use super::Sources;
-use crate::daemon::policy::backends::server_roles::Roles;
 
 /// The inputs of [`derive`](super::derive()). A value in an [`Arc`] counts as changed when the `Arc` is replaced.
 #[derive(Clone)]

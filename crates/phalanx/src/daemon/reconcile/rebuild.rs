@@ -11,8 +11,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
+use phalanx_decisions::backends::Verdicts;
 use phalanx_services::PeerServers;
-use phalanx_verdicts::Verdicts;
 use tokio::sync::oneshot;
 
 use super::{Change, Desired, Inputs, NewSource, Reconciler, Selection, Sources, derive};

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use phalanx_verdicts::Verdicts;
+use phalanx_decisions::backends::Verdicts;
 
 use super::inputs::Revision;
 use super::{Inputs, Overlay};
@@ -13,7 +13,7 @@ use super::{Inputs, Overlay};
 pub(in crate::daemon) struct Selection {
     /// The services that the backends were selected for.
     pub(in crate::daemon) overlay: Arc<Overlay>,
-    pub(in crate::daemon) backends: phalanx_verdicts::Selection,
+    pub(in crate::daemon) backends: phalanx_decisions::backends::Selection,
     /// The member was joining, so new backends count as at a start.
     pub(super) is_joining: bool,
     /// The [`Inputs::health`] that the selection includes.
@@ -23,7 +23,7 @@ pub(in crate::daemon) struct Selection {
 impl Selection {
     /// Selects the backends that need no check, because a starting member has no result yet.
     pub(super) fn first(now: Instant, overlay: &Arc<Overlay>, inputs: &Inputs) -> Self {
-        Self::new(overlay, inputs, phalanx_verdicts::Selection::first(now, &overlay.services))
+        Self::new(overlay, inputs, phalanx_decisions::backends::Selection::first(now, &overlay.services))
     }
 
     /// Returns the selection that succeeds this one.
@@ -45,7 +45,11 @@ impl Selection {
             || self.backends.slow_start.poll_timeout().is_some_and(|step| step <= now)
     }
 
-    fn new(overlay: &Arc<Overlay>, inputs: &Inputs, backends: phalanx_verdicts::Selection) -> Self {
+    fn new(
+        overlay: &Arc<Overlay>,
+        inputs: &Inputs,
+        backends: phalanx_decisions::backends::Selection,
+    ) -> Self {
         let is_joining = !inputs.view.has_joined(inputs.sources.file.member.id);
         Self { overlay: Arc::clone(overlay), backends, is_joining, revision: inputs.health }
     }

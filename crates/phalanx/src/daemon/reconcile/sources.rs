@@ -7,11 +7,10 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use phalanx_config::{Config, ServiceSpec, unsupported_setting};
 use phalanx_control::overrides::Suspended;
+use phalanx_decisions::sites::local_sites;
 use phalanx_membership::{KeyRing, View};
 use phalanx_services::{KubernetesServices, PeerServers};
 use phalanx_status::named;
-
-use crate::daemon::policy::sites::local_sites;
 
 /// The contents of all sources.
 #[derive(Clone)]

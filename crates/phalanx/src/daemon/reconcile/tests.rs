@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use phalanx_config::{Active, BackendSpec, OnMembers, OwnerSite, ServiceSpec};
 use phalanx_control::overrides::{OverrideRequest, OverrideValue, Overrides, Subject};
+use phalanx_decisions::backends::server_roles::Roles;
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::ServiceKey;
@@ -15,7 +16,6 @@ use phalanx_testkit::config::{SMALL, checked, good};
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::daemon::policy::backends::server_roles::Roles;
 
 mod member;
 mod random_changes;

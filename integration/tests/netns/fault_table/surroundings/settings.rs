@@ -6,7 +6,7 @@ use phalanx_integration::network::{
 };
 use phalanx_integration::{ip, nft};
 use phalanx_lab::netns::Netns;
-use phalanx_netlink::TcxLink;
+use phalanx_linux::TcxLink;
 
 use super::super::recipes::Site;
 

@@ -6,14 +6,13 @@ use std::time::Instant;
 use phalanx_admin::Event;
 use phalanx_config::{OnRecovery, ServiceSpec};
 use phalanx_control::overrides::{Cause, Overrides, Subject};
+use phalanx_decisions::backends::health_events::{Change, Outcome};
+use phalanx_decisions::backends::{Finding, Health, HealthChange, HealthTable, expects_vacancy};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::BackendKey;
 use phalanx_status::history::event;
 use phalanx_status::host_events::{FEW_BACKENDS, Groups};
 use phalanx_status::{Code, Condition, EventKind, History, Problems, Reporter, Severity, condition, named};
-use phalanx_verdicts::{Finding, Health, HealthChange, HealthTable, expects_vacancy};
-
-use crate::daemon::policy::backends::health_events::{Change, Outcome};
 
 /// Reports the health of backends and services.
 pub(super) struct Report {

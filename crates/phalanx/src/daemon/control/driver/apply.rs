@@ -6,8 +6,8 @@ use std::time::{Instant, SystemTime};
 
 use phalanx_config::EffectiveServices;
 use phalanx_control::Service;
+use phalanx_decisions::backends::HealthChange;
 use phalanx_forwarder::Draft;
-use phalanx_verdicts::HealthChange;
 
 use crate::daemon::control::backends::planned;
 use crate::daemon::control::inboxes::Finished;

@@ -5,7 +5,7 @@
 
 use std::time::Instant;
 
-use phalanx_fitness::{Isolation, Reports};
+use phalanx_decisions::member::fitness::{Isolation, Reports};
 
 use crate::daemon::control::ControlDriver;
 use crate::daemon::control::inboxes::Finished;

@@ -5,6 +5,9 @@ use std::time::Instant;
 
 use phalanx_admin::{Action, Done, LeaveOrder, Refusal};
 use phalanx_control::overrides::{MAX_RECORDS, OverrideRequest, Subject};
+use phalanx_decisions::actions::Actions;
+use phalanx_decisions::handshakes::ejection;
+use phalanx_decisions::member::leave::resets_connections;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
 
@@ -16,11 +19,8 @@ use crate::daemon::control::rebalance::Rebalance;
 use crate::daemon::membership::Command;
 use crate::daemon::operator_request::{FlowFacts, Reply, Request};
 use crate::daemon::peer_rpc;
-use crate::daemon::policy::actions::Actions;
-use crate::daemon::policy::backends::ejection;
-use crate::daemon::policy::members::leave::resets_connections;
+use crate::daemon::queries::Rehearsal;
 use crate::daemon::reconcile::NewSource;
-use crate::daemon::status::Rehearsal;
 
 impl ControlDriver {
     /// Carries out a request, or queues it if it changes the configuration.

@@ -8,6 +8,7 @@ use phalanx_admin::{Done, Order};
 use phalanx_advertise::AddressCheck;
 use phalanx_config::{Config, Environment as _, System};
 use phalanx_control::overrides::{Suspended, Suspension};
+use phalanx_decisions::member::suspension;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_status::{Code, Reporter, Severity, Subject, condition, named};
@@ -16,7 +17,6 @@ use tokio::sync::oneshot;
 use crate::daemon::control::ControlDriver;
 use crate::daemon::operator_request::Reply;
 use crate::daemon::peer_rpc;
-use crate::daemon::policy::members::suspension;
 use crate::daemon::reconcile::NewSource;
 use crate::daemon::stored_state::StoredState;
 

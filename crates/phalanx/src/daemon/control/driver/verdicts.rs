@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use phalanx_control::Control;
+use phalanx_decisions::backends::{Context, Output, Paths, Peers, Verdicts};
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_host::{Obstacle, Role};
 use phalanx_membership::View;
-use phalanx_verdicts::{Context, Output, Paths, Peers, Verdicts};
 
 use crate::daemon::control::ControlDriver;
 use crate::daemon::control::backends::Backends;

@@ -11,13 +11,13 @@ use anyhow::Context as _;
 use phalanx_advertise::{Advertisements, ClientLink};
 use phalanx_config::ServiceSpec;
 use phalanx_config::source_address::outside;
-use phalanx_fitness::Outage;
+use phalanx_decisions::member::fitness::Outage;
 use phalanx_flow::encap::BareSegment;
 use phalanx_flow::key::TCP;
 use phalanx_flow::{FlowKey, Method};
 use phalanx_forwarder::ServiceKey;
 use phalanx_forwarder::rewrite::bare_packet;
-use phalanx_netlink::{Family, RoutedSender};
+use phalanx_linux::{Family, RoutedSender};
 
 use super::gateways::{Gateways, WrongGateway};
 

@@ -2,8 +2,8 @@
 //!
 //! A member that has lost its peers needs such signs of life to tell whether they have failed, or it is cut off itself.
 
-use phalanx_fitness::{Contact, Silences};
-use phalanx_netlink::Netlink;
+use phalanx_decisions::member::fitness::{Contact, Silences};
+use phalanx_linux::Netlink;
 
 use super::Observer;
 use super::gateways::on_link;

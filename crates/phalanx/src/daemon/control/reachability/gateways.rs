@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use phalanx_advertise::{PingRoute, Pinger};
 use phalanx_control::peer_replies::live_peers;
-use phalanx_fitness::prober::{Pace, PingPath};
-use phalanx_fitness::routers::working_gateway;
+use phalanx_decisions::member::fitness::prober::{Pace, PingPath};
+use phalanx_decisions::member::fitness::routers::working_gateway;
 use phalanx_flow::MemberId;
+use phalanx_linux::{Family, Lookup, Netlink, RouteKind, RoutedSender};
 use phalanx_membership::View;
-use phalanx_netlink::{Family, Lookup, Netlink, RouteKind, RoutedSender};
 
 /// The interval at which a member asks for its peers' gateways, unless its own changes.
 const QUERY_INTERVAL: Duration = Duration::from_secs(5);
@@ -52,7 +52,7 @@ struct Test {
 }
 
 impl Gateways {
-    pub(super) fn open() -> phalanx_netlink::Result<Self> {
+    pub(super) fn open() -> phalanx_linux::Result<Self> {
         Ok(Self { netlink: Netlink::open()?, tests: [None, None], of_peers: BTreeSet::new(), asked_at: None })
     }
 

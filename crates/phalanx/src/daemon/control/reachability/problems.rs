@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use phalanx_config::ServiceSpec;
-use phalanx_fitness::Outage;
+use phalanx_decisions::backends::HealthTable;
+use phalanx_decisions::member::fitness::Outage;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Bypass;
 use phalanx_status::{Code, Condition, Severity, condition, named};
-use phalanx_verdicts::HealthTable;
 
 /// The problem of a member that reaches no backend of a service, and for which the `better` one has taken over.
 pub(super) fn backends_unreachable(

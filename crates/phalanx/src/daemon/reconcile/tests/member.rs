@@ -9,10 +9,10 @@ use phalanx_advertise::{Placements, Restriction};
 use phalanx_config::{CheckKey, EffectiveServices};
 use phalanx_control::Service;
 use phalanx_control::overrides::OverrideExchange;
+use phalanx_decisions::backends::{Checked, Context, HealthTable, Outcome, Peers, Subscriber, Verdicts};
 use phalanx_flow::{BackendId, RankedBackend};
 use phalanx_forwarder::{Block, ServiceKey, Totals};
 use phalanx_membership::{Metadata, SharedSettings};
-use phalanx_verdicts::{Checked, Context, HealthTable, Outcome, Peers, Subscriber, Verdicts};
 
 use crate::daemon::control::backends::planned;
 use crate::daemon::reconcile::{

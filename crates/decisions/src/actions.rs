@@ -1,0 +1,617 @@
+//! Validates what an operator requests, and turns it into overrides. Drains and weights are in this file.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use phalanx_admin::{Done, Order, Refusal, VipStatus};
+use phalanx_config::{MAX_WEIGHT, OnRecovery, Protocol, ServiceSpec};
+use phalanx_control::overrides::{
+    Cause, MAX_DURATION, Override, OverrideExchange, OverrideRequest, OverrideValue, Subject, operator,
+};
+use phalanx_flow::MemberId;
+use phalanx_flow::member::Liveness;
+use phalanx_forwarder::BackendKey;
+use phalanx_membership::{ClusterView, View};
+
+use crate::backends::HealthTable;
+use crate::backends::server_roles::served_only_by;
+use crate::problems::named;
+
+mod blocks;
+pub mod configured_value;
+pub mod name_lookup;
+pub mod rebalance;
+mod site_drain;
+mod switchover;
+mod undrain;
+
+pub use switchover::has_standby_drain;
+
+/// Ends a refusal that `force` overrides.
+const FORCE_HINT: &str = "; use --force to proceed anyway";
+
+/// Returns the clause that qualifies "no new connections" in a drain's message. It is empty unless one of the services
+/// keeps its clients on a drained backend.
+pub fn drain_exception<'a>(services: impl IntoIterator<Item = &'a ServiceSpec>) -> &'static str {
+    let keeps_clients = services.into_iter().any(|service| service.affinity_timeout.is_some());
+    if keeps_clients { ", except those of its clients within affinity_timeout" } else { "" }
+}
+
+/// What a request names.
+enum Target<'a> {
+    /// One backend of a service, or all of its backends on one address.
+    Backends(&'a ServiceSpec, Vec<BackendKey>),
+    Member(MemberId),
+}
+
+impl Target<'_> {
+    fn subjects(&self) -> Vec<Subject> {
+        match self {
+            Self::Backends(service, keys) => {
+                keys.iter().map(|key| Subject::Backend(service.key(), *key)).collect()
+            }
+            Self::Member(id) => vec![Subject::Member(id.0)],
+        }
+    }
+}
+
+/// The state against which an action is validated.
+pub struct Actions<'a> {
+    /// This member.
+    pub local: MemberId,
+    /// The members that share its rows.
+    pub view: &'a View,
+    /// The members of all sites.
+    pub cluster: Arc<ClusterView>,
+    /// Each site has its own row table.
+    pub has_local_sites: bool,
+    /// This member's site.
+    pub site: &'a str,
+    /// The services in force at all sites, with the overrides applied.
+    pub services: &'a [ServiceSpec],
+    /// The same services without overrides.
+    pub configured_services: &'a [ServiceSpec],
+    /// This member's weight without overrides.
+    pub configured_weight: u32,
+    /// The overrides in force.
+    pub exchange: &'a OverrideExchange,
+    /// This member's results of the checks.
+    pub health: &'a HealthTable,
+    /// The sites of which no member responds.
+    pub unreachable_sites: Vec<String>,
+    /// The time of the request.
+    pub now: Instant,
+}
+
+impl Actions<'_> {
+    /// Returns the overrides for `phalanx drain`, and its result. `vips` lists who advertises each VIP, which only a
+    /// site's drain needs.
+    pub fn prepare_drain(
+        &self,
+        order: &Order,
+        vips: impl FnOnce() -> Vec<VipStatus>,
+    ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+        refuse_keep_weight(order)?;
+        refuse_keep_others_without_host(order)?;
+        if let Some(site) = &order.site {
+            return self.prepare_site_drain(order, site, &vips());
+        }
+        refuse_if(order.weight.is_some(), "weight", "a drain takes no weight; omit it")?;
+        self.prepare_override(order, OverrideValue::Drain)
+    }
+
+    /// Returns the overrides for `phalanx weight`, and its result.
+    pub fn prepare_weight(&self, order: &Order) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+        refuse_if(order.deadline_ms.is_some(), "deadline_ms", "only a drain takes a deadline; omit it")?;
+        refuse_if(
+            order.site.is_some(),
+            "site",
+            "a site has no weight; drain it, or give each member a weight",
+        )?;
+        refuse_if(order.dry_run, "dry_run", "only a drain has a dry run; omit it")?;
+        refuse_keep_weight(order)?;
+        refuse_if(order.keep_others, "keep_others", "a weight replaces any drain; omit it")?;
+        let weight = order.weight.filter(|weight| *weight <= MAX_WEIGHT).ok_or_else(|| {
+            Refusal::Invalid(
+                "weight",
+                format!("the weight must be from 0 to {MAX_WEIGHT} (the default is 100)"),
+            )
+        })?;
+        self.prepare_override(order, OverrideValue::Weight(weight))
+    }
+
+    /// Validates a drain or a weight for each target of `order`. Returns the overrides to set, and the result for the
+    /// operator.
+    fn prepare_override(
+        &self,
+        order: &Order,
+        value: OverrideValue,
+    ) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
+        let lasts = validated_duration(order.for_ms, "for_ms")?;
+        let deadline = match order.deadline_ms {
+            Some(0) => Some(Duration::ZERO),
+            other => validated_duration(other, "deadline_ms")?,
+        };
+        let is_late = lasts.zip(deadline).is_some_and(|(lasts, deadline)| deadline >= lasts);
+        refuse_if(
+            is_late,
+            "deadline_ms",
+            "the drain would expire before its deadline; use a longer duration or an earlier deadline",
+        )?;
+        let targets = self.targets(order)?;
+        let mut requests = Vec::new();
+        let mut done = Done::default();
+        let mut sentences = Vec::new();
+        for target in &targets {
+            let (sentence, warning) = self.validate(order, target, value, (lasts, deadline))?;
+            sentences.push(sentence);
+            done.warnings.extend(warning);
+            let request = |subject| OverrideRequest {
+                subject,
+                value,
+                author: operator(&order.author),
+                lasts,
+                deadline,
+            };
+            for request in target.subjects().into_iter().map(request) {
+                // A host's drain must not replace a drain that has to outlast the host's undrain.
+                let Some(set) = self.drain_to_keep(order, &request.subject).filter(|_| takes_none(value))
+                else {
+                    requests.push(request);
+                    continue;
+                };
+                done.warnings.push(self.warn_of_kept_drain(&request.subject, set));
+                // A kept drain is written again only if it must become firm or lasting, or gains a deadline. A dry run
+                // always needs the request, because it forecasts for the requests' subjects.
+                let is_unchanged = !set.is_provisional()
+                    && set.ends.is_none()
+                    && (deadline.is_none() || set.resets.is_some());
+                if order.dry_run || !is_unchanged {
+                    requests.push(self.renewed(set, request));
+                }
+            }
+        }
+        done.done = joined(&targets, &sentences);
+        // A host with backends in several services gets one sentence for all of them.
+        if let (Some(host), [_, _, ..]) = (&order.host, &targets[..]) {
+            let services = targets.len();
+            done.done = match value {
+                OverrideValue::Weight(weight) if weight > 0 => {
+                    format!("host {host} now has weight {weight} in {services} services")
+                }
+                _ => {
+                    let fate = existing_connections(deadline);
+                    let except = drain_exception(targets.iter().filter_map(|target| match target {
+                        Target::Backends(service, _) => Some(*service),
+                        Target::Member(_) => None,
+                    }));
+                    let switched = targets.iter().filter_map(|target| match target {
+                        Target::Backends(service, backends) => {
+                            self.successor(service, backends).map(|_| service.name.clone())
+                        }
+                        Target::Member(_) => None,
+                    });
+                    let switched: Vec<String> = switched.collect();
+                    let switchover = if switched.is_empty() {
+                        String::new()
+                    } else {
+                        format!(
+                            ", but are reset in {}, where the drain is a switchover",
+                            name_lookup::list(&switched)
+                        )
+                    };
+                    format!(
+                        "host {host} is draining in {services} services: no member sends it new connections{except}; existing ones {fate}{switchover}"
+                    )
+                }
+            };
+        }
+        if !takes_none(value) && targets.iter().any(|target| self.is_drained(target)) {
+            done.done += "; this ends its drain";
+        }
+        if let Some(time) = lasts {
+            done.done += &format!("; the override expires in {}", humantime::format_duration(time));
+        }
+        done.warnings = phalanx_config::first(done.warnings.into_iter());
+        Ok((requests, done))
+    }
+
+    /// Returns true if a member, or one of the backends, is drained now.
+    fn is_drained(&self, target: &Target<'_>) -> bool {
+        match target {
+            Target::Backends(service, keys) => {
+                service.backends.iter().any(|backend| backend.drain && keys.contains(&backend.key()))
+            }
+            Target::Member(id) => {
+                let set = self.exchange.overrides().get(self.now, &Subject::Member(id.0));
+                set.is_some_and(|set| set.value == OverrideValue::Drain)
+            }
+        }
+    }
+
+    /// Refuses an override of one target, or returns the sentence that describes it and a warning.
+    fn validate(
+        &self,
+        order: &Order,
+        target: &Target<'_>,
+        value: OverrideValue,
+        (lasts, deadline): (Option<Duration>, Option<Duration>),
+    ) -> Result<(String, Option<String>), Refusal> {
+        let takes_none = takes_none(value);
+        let done = match target {
+            Target::Member(id) => {
+                let has_server = self.services.iter().any(|service| service.server_of(*id).is_some());
+                refuse_if(
+                    deadline.is_some() && !has_server,
+                    "deadline_ms",
+                    "a member drain takes no deadline, because its connections move to other members and are not reset; omit it",
+                )?;
+                if takes_none && !order.force {
+                    self.refuse_last_member(*id)?;
+                }
+                let name = self.name_of(*id);
+                match value {
+                    OverrideValue::Weight(weight) if weight > 0 => {
+                        format!(
+                            "{name} now has weight {weight}; it takes effect once flows have been transferred"
+                        )
+                    }
+                    _ if let Some(service) = self.switched_with(*id).next() => format!(
+                        "{name} is draining, which is a switchover of service {}: its VIPs are moving to other members, and \
+                         that service's connections are reset",
+                        service.name
+                    ),
+                    _ if has_server => {
+                        format!(
+                            "{name} is draining: its VIPs are moving to other members, and its server gets no new \
+                             connections{}; existing ones {}",
+                            drain_exception(
+                                self.services.iter().filter(|service| service.server_of(*id).is_some())
+                            ),
+                            existing_connections(deadline)
+                        )
+                    }
+                    _ => format!("{name} is draining: its connections are moving to other members"),
+                }
+            }
+            Target::Backends(service, backends) => {
+                if takes_none && !order.force {
+                    self.refuse_last_backend(service, backends)?;
+                    self.refuse_passing_switchover(order, service, backends)?;
+                }
+                let has_failed = |backend: &&BackendKey| {
+                    let subject = Subject::Backend(service.key(), **backend);
+                    let set = self.exchange.overrides().get(self.now, &subject);
+                    set.is_some_and(|set| set.cause() == Some(Cause::Failure))
+                        && !self.has_standby_drain(&subject)
+                };
+                // With manual recovery, only an undrain may return a failed backend. A weight would return it, and so
+                // would an override that expires, unless it is a host's drain, which keeps the existing one.
+                let would_return = !takes_none || lasts.is_some() && order.host.is_none();
+                if let Some(backend) =
+                    backends.iter().find(has_failed).filter(|_| would_return && !order.force)
+                {
+                    let reason = format!(
+                        "backend {backend} of service {} has failed, and stays drained because on_recovery is \"manual\"; nothing \
+                         was changed; run `phalanx undrain` first",
+                        service.name
+                    );
+                    return Err(Refusal::forcible(reason, ", or use --force"));
+                }
+                let name = match backends[..] {
+                    [backend] => {
+                        self.exchange.overrides().describe(&Subject::Backend(service.key(), backend))
+                    }
+                    _ => format!("each of the backends {} of service {}", names(backends), service.name),
+                };
+                match value {
+                    OverrideValue::Weight(weight) if weight > 0 => {
+                        format!("{name} now has weight {weight} on all members")
+                    }
+                    _ if let Some(next) = self.successor(service, backends) => format!(
+                        "{name} is draining, which is a switchover: {} becomes the writer, and the existing connections are reset",
+                        next.label()
+                    ),
+                    _ => {
+                        let deadline_effect = deadline_effect(service.protocol);
+                        let fate = match deadline {
+                            None => existing_connections(None),
+                            Some(Duration::ZERO) => format!("{deadline_effect} now"),
+                            Some(_) => {
+                                format!("{}, and then {deadline_effect}", existing_connections(deadline))
+                            }
+                        };
+                        format!(
+                            "{name} is draining: no member sends it new connections{}; existing ones {fate}",
+                            drain_exception([*service]),
+                        )
+                    }
+                }
+            }
+        };
+        let warning = match target {
+            _ if !takes_none => None,
+            Target::Member(id) => self.warn_of_single_owner(*id),
+            Target::Backends(service, backends) => self
+                .warn_of_spares(service, backends)
+                .or_else(|| self.warn_of_remote_backends(service, backends)),
+        };
+        Ok((done, warning))
+    }
+
+    /// Returns the drain of `subject` if a request for its host must leave that drain in force.
+    ///
+    /// That holds for a drain after a failure or a switchover with manual recovery, and with `keep_others` for another operator's drain.
+    fn drain_to_keep(&self, order: &Order, subject: &Subject) -> Option<&Override> {
+        let set = self.exchange.overrides().get(self.now, subject).filter(|_| order.host.is_some())?;
+        let is_kept = match set.cause() {
+            Some(Cause::Failure) => !self.has_standby_drain(subject),
+            Some(Cause::Ejection) => false,
+            None if self.recovery_of_former_writer(subject) == Some(OnRecovery::Manual) && !order.force => {
+                true
+            }
+            None => {
+                order.keep_others
+                    && set.value == OverrideValue::Drain
+                    && set.author != operator(&order.author)
+            }
+        };
+        is_kept.then_some(set)
+    }
+
+    fn warn_of_kept_drain(&self, subject: &Subject, set: &Override) -> String {
+        let overrides = self.exchange.overrides();
+        let why = match set.cause() {
+            Some(_) => "has failed".to_owned(),
+            None => format!("was drained by {}", set.author),
+        };
+        let arguments = name_lookup::arguments(overrides, subject);
+        format!(
+            "{} {why}, and stays drained until `phalanx undrain {arguments}`",
+            overrides.describe(subject)
+        )
+    }
+
+    /// Returns the request that sets the kept drain `set` again, with the deadline of `request` unless it has its own.
+    /// The new drain is neither provisional nor timed, so that it does not end during the maintenance.
+    fn renewed(&self, set: &Override, request: OverrideRequest) -> OverrideRequest {
+        let left = |at: Instant| at.saturating_duration_since(self.now);
+        OverrideRequest {
+            subject: request.subject,
+            value: OverrideValue::Drain,
+            author: set.shown_author().to_owned(),
+            lasts: None,
+            deadline: set.resets.map(left).or(request.deadline),
+        }
+    }
+
+    /// Names a member of the view, with its address.
+    pub(crate) fn name_of(&self, id: MemberId) -> String {
+        name_lookup::describe_member(id, self.cluster.get(id).map(|member| member.address.ip()))
+    }
+
+    /// Resolves what a request names. A host and a common name have a target for each of their services.
+    fn targets(&self, order: &Order) -> Result<Vec<Target<'_>>, Refusal> {
+        let Some(host) = &order.host else { return self.named_targets(order) };
+        let has_other = order.backend.is_some() || order.service.is_some() || order.member.is_some();
+        refuse_if(
+            has_other,
+            "host",
+            "a host stands for its backends in all services; omit the backend, service and member",
+        )?;
+        let found = name_lookup::host(self.services, host)?;
+        Ok(found.into_iter().map(|(service, backends)| Target::Backends(service, backends)).collect())
+    }
+
+    /// Resolves the backends or the member that a request names.
+    fn named_targets(&self, order: &Order) -> Result<Vec<Target<'_>>, Refusal> {
+        match (order.member, &order.backend) {
+            (Some(id), None) if order.service.is_none() => {
+                let member = name_lookup::member(&self.cluster, id)?;
+                Ok(vec![Target::Member(member.id)])
+            }
+            (None, Some(backend)) => {
+                let found = name_lookup::backends(self.services, order.service.as_deref(), backend)
+                    .map_err(|refusal| name_lookup::suggest_member(refusal, &self.cluster, backend))?;
+                Ok(found.into_iter().map(|(service, backends)| Target::Backends(service, backends)).collect())
+            }
+            _ => Err(Refusal::Invalid("backend", "specify either a backend or a member".to_owned())),
+        }
+    }
+
+    /// Refuses to drain the last usable backends of a service.
+    fn refuse_last_backend(&self, service: &ServiceSpec, backends: &[BackendKey]) -> Result<(), Refusal> {
+        // The backends of other sites are no substitute if this site cannot use them.
+        let share = if self.has_local_sites { service.share_of(self.site) } else { None };
+        let share = share.filter(|share| share.backends.iter().any(|one| backends.contains(&one.key())));
+        let service = share.as_ref().unwrap_or(service);
+        let has_other = |healthy: bool| {
+            service.backends.iter().any(|one| {
+                let is_healthy = self.health.is_usable(service.key(), service.backend_id(one));
+                let takes_connections = one.effective_weight() > 0 && (is_healthy || !healthy);
+                !backends.contains(&one.key()) && (takes_connections || self.is_on_standby(service, one))
+            })
+        };
+        let mut drained = service.backends.iter().filter(|one| backends.contains(&one.key()));
+        let are_unhealthy =
+            drained.all(|one| self.health.is_unhealthy(service.key(), service.backend_id(one)));
+        let why = match (has_other(true), has_other(false)) {
+            (true, _) => return Ok(()),
+            // The service has lost these backends already.
+            (false, true) if are_unhealthy => return Ok(()),
+            (false, true) => "the others are unhealthy or not checked yet",
+            (false, false) => "no other backend accepts new connections",
+        };
+        let are_last =
+            if backends.len() == 1 { "is the last usable backend" } else { "are the last usable backends" };
+        let advice = if service.is_primary_only() && has_other(false) {
+            "; to take the primary out, first switch the database over to a replica, and wait until `phalanx services` \
+             shows that"
+        } else {
+            ""
+        };
+        Err(Refusal::forcible(
+            format!(
+                "{} {are_last} of service {} ({why}), so nothing was changed{advice}",
+                names(backends),
+                service.name
+            ),
+            FORCE_HINT,
+        ))
+    }
+
+    /// Returns a warning if draining `backends` sends the service's new connections to its spares.
+    fn warn_of_spares(&self, service: &ServiceSpec, backends: &[BackendKey]) -> Option<String> {
+        // The spare of a service on the members is a standby, whose purpose is to take over.
+        if service.on_members.is_some() {
+            return None;
+        }
+        // Select backends for a copy of the service as it would be after the drain.
+        let mut drained = service.clone();
+        drained.backends.retain(|backend| !backends.contains(&backend.key()));
+        (self.health.usable(&drained).fallback.spares && !self.health.uses_spares(service.key())).then(|| {
+            let writes = if service.has_manual_recovery() {
+                "; on_recovery does not cover this drain, so an undrain returns the backend without their writes"
+            } else {
+                ""
+            };
+            format!(
+                "service {} has no other usable regular backend, so its new connections go to its spares{writes}",
+                service.name
+            )
+        })
+    }
+
+    /// Returns a warning if draining `backends` makes their site depend on the WAN.
+    fn warn_of_remote_backends(&self, service: &ServiceSpec, backends: &[BackendKey]) -> Option<String> {
+        let site = &service.backends.iter().find(|backend| backends.contains(&backend.key()))?.site;
+        if !self.has_local_sites || !service.is_at(site) || service.keeps_backends_to_their_site() {
+            return None;
+        }
+        let mut drained = service.clone();
+        for backend in &mut drained.backends {
+            backend.drain |= backends.contains(&backend.key());
+        }
+        let is_remote = |service| self.health.uses_remote_backends(service, site);
+        (is_remote(&drained) && !is_remote(service)).then(|| {
+            format!(
+                "service {} has too few usable backends left at site {site}, so its new connections there cross the WAN",
+                service.name
+            )
+        })
+    }
+
+    /// Returns the live members that would own connections without member `id`.
+    fn owners_without(&self, id: MemberId) -> Vec<MemberId> {
+        let now = self.now;
+        let overrides = self.exchange.overrides();
+        let neighbours = self.cluster.site_view_of(id);
+        let others = neighbours.pending_ranked().filter(|(member, weight)| {
+            // A member that was just drained may not have gossiped its new weight yet.
+            member.id != id
+                && member.liveness == Liveness::Alive
+                && overrides.weight_of(now, member.id, *weight) > 0
+                && (self.has_local_sites || !overrides.is_site_drained(now, &member.metadata.site))
+        });
+        others.map(|(member, _)| member.id).collect()
+    }
+
+    /// Returns a warning if draining member `id` leaves connections without a backup.
+    fn warn_of_single_owner(&self, id: MemberId) -> Option<String> {
+        let [last] = self.owners_without(id)[..] else { return None };
+        Some(format!(
+            "only {} owns connections now, so they have no backup and can break if it fails; \
+             `phalanx undrain --member {id}` restores the backups",
+            self.name_of(last),
+            id = named(id)
+        ))
+    }
+
+    /// Refuses to take out the member that has the last usable server of a service.
+    pub(crate) fn refuse_last_server(&self, id: MemberId) -> Result<(), Refusal> {
+        let Some(service) = served_only_by(id, self.services.iter(), self.health) else {
+            return Ok(());
+        };
+        let name = self.name_of(id);
+        let reason =
+            format!("{name} has the last usable server of service {service}, so nothing was changed");
+        Err(Refusal::forcible(reason, FORCE_HINT))
+    }
+
+    /// Refuses to drain the last member that owns connections.
+    fn refuse_last_member(&self, id: MemberId) -> Result<(), Refusal> {
+        self.refuse_last_server(id)?;
+        if !self.owners_without(id).is_empty() {
+            return Ok(());
+        }
+        Err(Refusal::forcible(
+            format!("{} is the last member that owns connections, so nothing was changed", self.name_of(id)),
+            FORCE_HINT,
+        ))
+    }
+}
+
+/// Joins the sentence of each target. Those that differ only in their service, as with a common name, become one.
+fn joined(targets: &[Target<'_>], sentences: &[String]) -> String {
+    let services = targets.iter().filter_map(|target| match target {
+        Target::Backends(service, _) => Some(service.name.clone()),
+        Target::Member(_) => None,
+    });
+    let services: Vec<String> = services.collect();
+    let all = format!("of services {} ", name_lookup::list(&services));
+    let about_all =
+        |(name, sentence): (&String, &String)| sentence.replacen(&format!("of service {name} "), &all, 1);
+    let mut combined: Vec<String> = services.iter().zip(sentences).map(about_all).collect();
+    combined.dedup();
+    if services.len() > 1 && combined.len() == 1 { combined.concat() } else { sentences.join("; ") }
+}
+
+/// Whether a backend or member with this override takes no new connections.
+const fn takes_none(value: OverrideValue) -> bool {
+    matches!(value, OverrideValue::Drain | OverrideValue::Weight(0))
+}
+
+fn refuse_keep_weight(order: &Order) -> Result<(), Refusal> {
+    refuse_if(order.keep_weight, "keep_weight", "only undrain takes this field; omit it")
+}
+
+fn refuse_keep_others_without_host(order: &Order) -> Result<(), Refusal> {
+    refuse_if(order.keep_others && order.host.is_none(), "keep_others", "this field needs a host; omit it")
+}
+
+fn names(backends: &[BackendKey]) -> String {
+    name_lookup::list(&backends.iter().map(BackendKey::to_string).collect::<Vec<_>>())
+}
+
+/// Refuses the request's `field` as invalid, with `message`, if `condition` holds.
+fn refuse_if(condition: bool, field: &'static str, message: &str) -> Result<(), Refusal> {
+    if condition { Err(Refusal::Invalid(field, message.to_owned())) } else { Ok(()) }
+}
+
+/// Validates a duration from a request.
+fn validated_duration(ms: Option<u64>, field: &'static str) -> Result<Option<Duration>, Refusal> {
+    let time = ms.map(Duration::from_millis);
+    refuse_if(
+        time.is_some_and(|time| time.is_zero() || time > MAX_DURATION),
+        field,
+        "the duration must be greater than zero and at most one year",
+    )?;
+    Ok(time)
+}
+
+/// Describes what a drain with this deadline does to the open connections.
+fn existing_connections(deadline: Option<Duration>) -> String {
+    match deadline {
+        None => "continue".to_owned(),
+        Some(Duration::ZERO) => "end now".to_owned(),
+        Some(time) => format!("continue for {}", humantime::format_duration(time)),
+    }
+}
+
+/// Describes what happens to a backend's connections at its drain deadline.
+const fn deadline_effect(protocol: Protocol) -> &'static str {
+    match protocol {
+        Protocol::Tcp => "are reset",
+        Protocol::Udp => "move to other backends",
+    }
+}

@@ -1,0 +1,45 @@
+//! A member's verdict on each backend, sans-io: whether it takes new connections, loses its open ones, or stays drained.
+//!
+//! ```text
+//!   check results ─► Checks ─► Selection ─► packet path
+//!                                  │
+//!                                  ├─► failed backends ─► peers' votes ─► resets, drains
+//!                                  └─► Outage ─► member::fitness
+//! ```
+//! [`Verdicts`] has the whole loop. The daemon and the simulator only pass its inputs and outputs.
+//! The public modules have the decisions about backends that need no votes.
+
+mod checks;
+mod doubt;
+mod drains;
+pub mod health_events;
+mod inputs;
+pub mod missing_replies;
+mod outage;
+pub mod pins;
+mod resets;
+mod selection;
+pub mod server_roles;
+pub mod server_start;
+mod server_state;
+pub mod sources;
+mod verdicts;
+mod votes;
+mod writers;
+
+pub use checks::{
+    BackendCheck, CheckPlan, Checked, Checks, Health, HealthChange, HealthStatusHandle, Outcome, OwnAddress,
+    Report, Subscriber, Symptom, silent_vip_causes,
+};
+pub use doubt::LONG_PAUSE;
+pub use drains::provisional::{needs_every_choice, route};
+pub use inputs::{Context, LostMember, Paths, Peers, Services};
+pub use selection::{
+    Fallback, HealthTable, Selection, Usable, expected_failures, expects_vacancy, prefers_site,
+};
+pub use server_state::ServerState;
+pub use verdicts::{Finding, Output, Verdicts};
+pub use votes::{ServiceBackend, Vote};
+
+#[cfg(test)]
+mod tests;

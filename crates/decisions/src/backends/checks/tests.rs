@@ -1,0 +1,103 @@
+use phalanx_config::{BackendSpec, Config, OnFailure};
+use phalanx_testkit::config::{checked, small};
+
+use super::*;
+use crate::backends::tests::{epoch, result_at};
+
+const IN_USE: Health = Health::Unknown { in_use: true };
+const NEW: Health = Health::Unknown { in_use: false };
+
+/// Starts with a service that has no check.
+fn start() -> Checks {
+    let file = small("");
+    let mut checks = Checks::new(file.member.address);
+    checks.reload(&file.services, true);
+    checks
+}
+
+/// Reloads, and returns the health of the checked backends, which must be as predicted.
+fn reload(checks: &mut Checks, config: &Config) -> Vec<Health> {
+    let predicted: Vec<Health> =
+        checks.health_after_reload(&config.services, false).into_iter().map(|(.., health)| health).collect();
+    checks.reload(&config.services, false);
+    assert_eq!(checks.statuses().iter().map(BackendCheck::health).collect::<Vec<_>>(), predicted);
+    predicted
+}
+
+/// Gives the first backend a result, with `rise = 2` and `fall = 2`.
+fn record(checks: &Checks, outcome: Outcome) {
+    let status = Arc::clone(&checks.ordered[0]);
+    Subscriber { status, thresholds: Thresholds { rise: 2, fall: 2 }, is_own_server: false }
+        .record(&result_at(epoch(), outcome));
+}
+
+#[test]
+fn only_backends_that_were_in_use_stay_in_use_while_unknown() {
+    let (mut checks, mut config) = (start(), checked());
+    let web = &mut config.services[0];
+    web.backends.push(BackendSpec { address: [10, 0, 2, 22].into(), ..web.backends[0].clone() });
+    let other_port = ServiceSpec { name: "other".to_owned(), ..web.clone().with_port(81) };
+    config.services.push(other_port);
+    assert_eq!(reload(&mut checks, &config), [IN_USE, NEW, NEW, NEW]);
+    // Without the check all four are in use, and stay so when it returns.
+    let mut unchecked = config.clone();
+    unchecked.services.iter_mut().for_each(|service| service.health = None);
+    assert_eq!(reload(&mut checks, &unchecked), []);
+    assert_eq!(reload(&mut checks, &config), [IN_USE; 4]);
+}
+
+#[test]
+fn health_and_counters_follow_the_service_identity() {
+    let (mut checks, mut config) = (start(), checked());
+    reload(&mut checks, &config);
+    record(&checks, Outcome::Passed);
+    config.services[0].name = "renamed".to_owned();
+    assert_eq!(reload(&mut checks, &config), [Health::Healthy]);
+    config.services[0].health.as_mut().unwrap().on_failure = OnFailure::Reset;
+    assert_eq!(reload(&mut checks, &config), [Health::Healthy]);
+    config.services[0].health.as_mut().unwrap().port += 1;
+    assert_eq!((reload(&mut checks, &config), checks.statuses()[0].good), (vec![IN_USE], 1));
+    // Negative control: the same name on another port is another service.
+    config.services[0] = config.services[0].clone().with_port(config.services[0].port + 1);
+    assert_eq!((reload(&mut checks, &config), checks.statuses()[0].good), (vec![NEW], 0));
+}
+
+#[test]
+fn server_has_answered_only_if_it_passed_or_denied_its_latest_check() {
+    use Outcome::{Denied, Passed, Rejected, Silent};
+    for (outcomes, has_answered) in [
+        ([Silent, Passed], true),
+        ([Passed, Denied], true),
+        ([Passed, Rejected], false),
+        ([Denied, Rejected], false),
+        ([Denied, Silent], false),
+    ] {
+        let mut checks = start();
+        reload(&mut checks, &checked());
+        let status = Arc::clone(&checks.ordered[0]);
+        let subscriber =
+            Subscriber { status, thresholds: Thresholds { rise: 2, fall: 2 }, is_own_server: false };
+        let latest = epoch() + std::time::Duration::from_secs(1);
+        subscriber.record(&result_at(epoch(), outcomes[0]));
+        subscriber.record(&result_at(latest, outcomes[1]));
+        assert_eq!(checks.statuses()[0].answered_at(), has_answered.then_some(latest), "{outcomes:?}");
+    }
+}
+
+#[test]
+fn service_is_undecided_until_its_checks_have_decided() {
+    let (mut checks, config) = (start(), checked());
+    reload(&mut checks, &config);
+    let undecided = |checks: &Checks| checks.undecided_services().eq([config.services[0].key()]);
+    assert!(undecided(&checks), "before the first result");
+    for (result, expected) in [
+        (Outcome::Passed, false),
+        (Outcome::Silent, true),
+        (Outcome::Silent, false),
+        (Outcome::Passed, true),
+        (Outcome::Passed, false),
+    ] {
+        record(&checks, result);
+        assert_eq!(undecided(&checks), expected, "{result:?}");
+    }
+}

@@ -1,9 +1,0 @@
-//! Decides how a member takes part in the cluster: its weight, its views of the others, and its leave.
-
-pub mod gossiped_weight;
-pub mod leave;
-pub mod lost_members;
-pub mod membership_rounds;
-pub mod planned_withdrawal;
-pub mod superseded_views;
-pub mod suspension;

@@ -6,9 +6,9 @@ use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 
 use libfuzzer_sys::fuzz_target;
-use phalanx_bgp::{Bfd, BfdSettings, Role, Session, Settings};
+use phalanx_bgp::{Bfd, BfdSettings, Role, Session, SessionSettings};
 
-const SETTINGS: Settings = Settings {
+const SETTINGS: SessionSettings = SessionSettings {
     local_asn: 1,
     peer_asn: None,
     router_id: Ipv4Addr::new(10, 0, 0, 1),
@@ -22,8 +22,8 @@ fuzz_target!(|bytes: &[u8]| {
     let Some((&[variant, chunk], stream)) = bytes.split_first_chunk() else { return };
     let settings = match variant % 3 {
         0 => SETTINGS,
-        1 => Settings { peer_asn: Some(SETTINGS.local_asn), ..SETTINGS },
-        _ => Settings { role: Some(Role::Customer), ..SETTINGS },
+        1 => SessionSettings { peer_asn: Some(SETTINGS.local_asn), ..SETTINGS },
+        _ => SessionSettings { role: Some(Role::Customer), ..SETTINGS },
     };
     let now = Instant::now();
     let mut whole = Session::new(now, settings);

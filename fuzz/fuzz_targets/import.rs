@@ -5,7 +5,7 @@ use std::path::Path;
 
 use libfuzzer_sys::fuzz_target;
 use phalanx_config::init::check_draft;
-use phalanx_import::{Input, NoFiles, Options, import};
+use phalanx_import::{ImportSource, NoFiles, Options, import};
 use phalanx_testkit::config::FakeHost;
 
 fuzz_target!(|bytes: &[u8]| {
@@ -16,7 +16,8 @@ fuzz_target!(|bytes: &[u8]| {
         marks: vec!["1=192.0.2.1:80".parse().expect("a mark")],
         ..Options::default()
     };
-    let outcome = import(Input { path: Path::new("keepalived.conf"), bytes }, &options, &NoFiles, &FakeHost);
+    let outcome =
+        import(ImportSource { path: Path::new("keepalived.conf"), bytes }, &options, &NoFiles, &FakeHost);
     for note in &outcome.notes {
         assert!(!note.to_string().contains(char::is_control), "a note can forge terminal output");
     }

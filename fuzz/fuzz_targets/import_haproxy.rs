@@ -5,7 +5,7 @@ use std::path::Path;
 
 use libfuzzer_sys::fuzz_target;
 use phalanx_config::init::check_draft;
-use phalanx_import::{Input, NoFiles, Options, import};
+use phalanx_import::{ImportSource, NoFiles, Options, import};
 use phalanx_testkit::config::FakeHost;
 
 /// A fuzzer learns the words that the program compares, so this one must not be in the input either.
@@ -25,7 +25,8 @@ fuzz_target!(|bytes: &[u8]| {
         ..Options::default()
     };
     let bytes = &[b"defaults\n", bytes].concat();
-    let outcome = import(Input { path: Path::new("haproxy.cfg"), bytes }, &options, &NoFiles, &FakeHost);
+    let outcome =
+        import(ImportSource { path: Path::new("haproxy.cfg"), bytes }, &options, &NoFiles, &FakeHost);
     assert!(
         String::from_utf8_lossy(bytes).contains(&PASSWORD[1..4])
             || !format!("{outcome:?}").contains(PASSWORD)

@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 use phalanx_forwarder::ForwarderKind;
 use phalanx_lab::netns::Netns;
 use phalanx_lab::network::Host;
-use phalanx_lab::{Action, Event, Lab, LabOptions, Report};
+use phalanx_lab::{Lab, LabAction, LabOptions, Report, ScheduledAction};
 
 pub use self::bulk_transfer::transfer_both_ways;
 pub use self::command::{ip, nft, output, received_packets, stdout_of, text};
@@ -91,7 +91,7 @@ pub fn program() -> PathBuf {
 
 /// Returns the options that most tests start from: three members with the run's forwarder, three backends,
 /// `connections` long-lived connections and some short ones. The run ends 4 s after the last event.
-pub fn site(connections: u32, events: &[Event]) -> LabOptions {
+pub fn site(connections: u32, events: &[ScheduledAction]) -> LabOptions {
     /// Long enough to suspect a member (0.8 s), confirm it down (2 s) and transfer its flows on a busy machine.
     const AFTER_LAST: Duration = Duration::from_secs(4);
     let last = events.iter().map(|event| event.at).max().unwrap_or_default();
@@ -168,17 +168,17 @@ pub fn without_pins(options: LabOptions) -> LabOptions {
 }
 
 /// An event `seconds` after the connections are open.
-pub fn at(seconds: f64, action: Action) -> Event {
-    Event { at: Duration::from_secs_f64(seconds), action }
+pub fn at(seconds: f64, action: LabAction) -> ScheduledAction {
+    ScheduledAction { at: Duration::from_secs_f64(seconds), action }
 }
 
 /// Prepends events that add two backends and drain one within the first second. About two thirds of the existing
 /// connections then *deviate*: they are not on their hashed backend, and depend on their flow records.
-pub fn deviating(then: &[Event]) -> Vec<Event> {
+pub fn deviating(then: &[ScheduledAction]) -> Vec<ScheduledAction> {
     let mut events = vec![
-        at(0.3, Action::AddBackend(None)),
-        at(0.5, Action::AddBackend(None)),
-        at(0.8, Action::DrainBackend(1)),
+        at(0.3, LabAction::AddBackend(None)),
+        at(0.5, LabAction::AddBackend(None)),
+        at(0.8, LabAction::DrainBackend(1)),
     ];
     events.extend_from_slice(then);
     events
@@ -300,7 +300,7 @@ pub fn lossy(options: LabOptions) -> Report {
     })
 }
 
-/// Asserts that [`Action::Upgrade`] reached every member, and that a third of the open connections deviated each time.
+/// Asserts that [`LabAction::Upgrade`] reached every member, and that a third of the open connections deviated each time.
 ///
 /// # Panics
 /// If the assertion fails.

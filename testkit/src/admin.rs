@@ -415,22 +415,25 @@ impl AdminSource for Fake {
         }
     }
 
-    async fn act(self: Arc<Self>, action: Action) -> Result<Done, Refusal> {
+    async fn act(self: Arc<Self>, action: OperatorAction) -> Result<Done, Refusal> {
         match action {
-            Action::Drain(Order { member: Some(1), .. }) => {
+            OperatorAction::Drain(Order { member: Some(1), .. }) => {
                 Ok(Done { done: "member 1 is drained".into(), ..Done::default() })
             }
-            Action::Drain(_) | Action::Undrain(_) | Action::Weight(_) | Action::Forget(_) => {
+            OperatorAction::Drain(_)
+            | OperatorAction::Undrain(_)
+            | OperatorAction::Weight(_)
+            | OperatorAction::Forget(_) => {
                 Err(Refusal::Unknown("member", "no such member: the only member is 1".into()))
             }
-            Action::Rebalance(_) => Err(Refusal::Unknown("service", "no such service".into())),
-            Action::Block(order) | Action::Unblock(order) => {
+            OperatorAction::Rebalance(_) => Err(Refusal::Unknown("service", "no such service".into())),
+            OperatorAction::Block(order) | OperatorAction::Unblock(order) => {
                 Ok(Done { done: order.prefix, ..Done::default() })
             }
-            Action::Leave(LeaveOrder { force: false, .. }) => {
+            OperatorAction::Leave(LeaveOrder { force: false, .. }) => {
                 Err(Refusal::forcible("this is the last member".into(), ": use --force"))
             }
-            Action::Leave(order) => Ok(Done {
+            OperatorAction::Leave(order) => Ok(Done {
                 done: "this member is leaving".into(),
                 warnings: vec!["done".into()],
                 broken: order.wait.then_some(7),

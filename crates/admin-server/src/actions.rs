@@ -8,8 +8,8 @@ use axum::http::StatusCode;
 use axum::routing::{MethodRouter, get, post};
 use axum::{Extension, Json, Router, middleware};
 use phalanx_admin::{
-    Action, Actions, AdminSource, BlockOrder, Done, ForgetOrder, LeaveOrder, Order, Problem, RebalanceOrder,
-    Reload,
+    Actions, AdminSource, BlockOrder, Done, ForgetOrder, LeaveOrder, OperatorAction, Order, Problem,
+    RebalanceOrder, Reload,
 };
 use serde::de::DeserializeOwned;
 
@@ -59,7 +59,7 @@ async fn change_override<S: AdminSource>(
     caller: &Caller,
     body: Body,
     name: &str,
-    action: fn(Order) -> Action,
+    action: fn(Order) -> OperatorAction,
 ) -> Result<Json<Done>, ApiError> {
     let order: Order = read(body).await?;
     let author = caller.author(&order.author);
@@ -73,7 +73,7 @@ async fn change_block<S: AdminSource>(
     caller: &Caller,
     body: Body,
     name: &str,
-    action: fn(BlockOrder) -> Action,
+    action: fn(BlockOrder) -> OperatorAction,
 ) -> Result<Json<Done>, ApiError> {
     let order: BlockOrder = read(body).await?;
     let author = caller.author(&order.author);
@@ -108,7 +108,7 @@ pub(crate) async fn drain<S: AdminSource>(
     Extension(caller): Extension<Caller>,
     body: Body,
 ) -> Result<Json<Done>, ApiError> {
-    change_override(source, &caller, body, "drain", Action::Drain).await
+    change_override(source, &caller, body, "drain", OperatorAction::Drain).await
 }
 
 /// Clears a drain or weight override, so that the configuration files apply again.
@@ -132,7 +132,7 @@ pub(crate) async fn undrain<S: AdminSource>(
     Extension(caller): Extension<Caller>,
     body: Body,
 ) -> Result<Json<Done>, ApiError> {
-    change_override(source, &caller, body, "undrain", Action::Undrain).await
+    change_override(source, &caller, body, "undrain", OperatorAction::Undrain).await
 }
 
 /// Overrides the weight of a backend or a member.
@@ -156,7 +156,7 @@ pub(crate) async fn weight<S: AdminSource>(
     Extension(caller): Extension<Caller>,
     body: Body,
 ) -> Result<Json<Done>, ApiError> {
-    change_override(source, &caller, body, "weight", Action::Weight).await
+    change_override(source, &caller, body, "weight", OperatorAction::Weight).await
 }
 
 /// Blocks a prefix of clients. The members drop its packets, also those of open connections.
@@ -180,7 +180,7 @@ pub(crate) async fn block<S: AdminSource>(
     Extension(caller): Extension<Caller>,
     body: Body,
 ) -> Result<Json<Done>, ApiError> {
-    change_block(source, &caller, body, "block", Action::Block).await
+    change_block(source, &caller, body, "block", OperatorAction::Block).await
 }
 
 /// Clears the block of a prefix.
@@ -204,7 +204,7 @@ pub(crate) async fn unblock<S: AdminSource>(
     Extension(caller): Extension<Caller>,
     body: Body,
 ) -> Result<Json<Done>, ApiError> {
-    change_block(source, &caller, body, "unblock", Action::Unblock).await
+    change_block(source, &caller, body, "unblock", OperatorAction::Unblock).await
 }
 
 /// Makes the member hand over its connections, leave the cluster and exit, as SIGTERM does.
@@ -227,7 +227,7 @@ pub(crate) async fn leave<S: AdminSource>(
     Extension(caller): Extension<Caller>,
     body: Body,
 ) -> Result<Json<Done>, ApiError> {
-    let outcome = source.act(Action::Leave(read(body).await?));
+    let outcome = source.act(OperatorAction::Leave(read(body).await?));
     caller.logged("leave", &caller.author(""), outcome).await.map(Json)
 }
 
@@ -252,7 +252,7 @@ pub(crate) async fn forget<S: AdminSource>(
     Extension(caller): Extension<Caller>,
     body: Body,
 ) -> Result<Json<Done>, ApiError> {
-    let outcome = source.act(Action::Forget(read(body).await?));
+    let outcome = source.act(OperatorAction::Forget(read(body).await?));
     caller.logged("forget", &caller.author(""), outcome).await.map(Json)
 }
 
@@ -280,7 +280,7 @@ pub(crate) async fn rebalance<S: AdminSource>(
     let order: RebalanceOrder = read(body).await?;
     let author = caller.author(&order.author);
     let is_dry_run = order.dry_run;
-    let outcome = source.act(Action::Rebalance(RebalanceOrder { author: author.clone(), ..order }));
+    let outcome = source.act(OperatorAction::Rebalance(RebalanceOrder { author: author.clone(), ..order }));
     // Clients poll the progress by dry runs, which would fill the log.
     if is_dry_run {
         Ok(Json(outcome.await?))

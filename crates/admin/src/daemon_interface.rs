@@ -17,7 +17,7 @@ use crate::types::{Changes, Explain, Health, Members, ServiceHealth, Services};
 
 /// An action that an operator requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum OperatorAction {
     /// Stop sending new connections to a backend, or move all connections off a member.
     Drain(Order),
     /// Clear a drain or weight override, so that the configuration files apply again.
@@ -136,7 +136,7 @@ pub trait AdminSource: Send + Sync + 'static {
     /// Returns the parts of the daemon that have stalled, without blocking.
     fn stalled(&self) -> Vec<&'static str>;
     /// Performs an operator's action, which may take a long time.
-    fn act(self: Arc<Self>, action: Action) -> impl Future<Output = Result<Done, Refusal>> + Send;
+    fn act(self: Arc<Self>, action: OperatorAction) -> impl Future<Output = Result<Done, Refusal>> + Send;
     /// Returns all metrics, in any order.
     fn metrics(self: Arc<Self>) -> impl Future<Output = Vec<Sample>> + Send;
 }

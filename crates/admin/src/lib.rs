@@ -62,7 +62,7 @@ pub use connection_types::{
     ConnectionBackend, ConnectionClient, ConnectionQuery, ConnectionService, ConnectionState,
     ConnectionStatus, Connections,
 };
-pub use daemon_interface::{Action, AdminSource, BackendCondition, FlowQuery, Freshness, Refusal};
+pub use daemon_interface::{AdminSource, BackendCondition, FlowQuery, Freshness, OperatorAction, Refusal};
 pub use doctor_types::{DoctorCheck, DoctorReport, Finding, Outcome};
 pub use duration::rough_duration;
 pub use event_types::{Event, EventKind, EventQuery, EventSummary, Events};

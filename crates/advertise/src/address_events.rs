@@ -7,12 +7,12 @@ use ipnet::IpNet;
 use phalanx_admin::Event;
 use phalanx_config::AddressRole;
 use phalanx_status::history::event;
-use phalanx_status::{ChangeLevel, EventKind, History};
+use phalanx_status::{ChangeLevel, EventHistory, EventKind};
 
 /// The events of one advertising method. Each `change` completes a sentence that begins with the address's name.
 #[derive(Debug)]
 pub(crate) struct AddressEvents {
-    history: History,
+    history: EventHistory,
     /// The roles of the advertised addresses. A withdrawn one may be in no service any more.
     roles: BTreeMap<IpAddr, AddressRole>,
     /// The latest change of each source address since the last flush, with its prefix.
@@ -20,7 +20,7 @@ pub(crate) struct AddressEvents {
 }
 
 impl AddressEvents {
-    pub(crate) const fn new(history: History) -> Self {
+    pub(crate) const fn new(history: EventHistory) -> Self {
         Self { history, roles: BTreeMap::new(), pending: BTreeMap::new() }
     }
 
@@ -65,7 +65,7 @@ mod tests {
 
     #[test]
     fn source_prefix_has_one_event_for_each_change() {
-        let history = History::default();
+        let history = EventHistory::default();
         let mut events = AddressEvents::new(history.clone());
         let address = |last: u8| IpAddr::from([10, 0, 1, last]);
         let source = AddressRole::Source("10.0.1.224/29".parse().unwrap());

@@ -30,7 +30,7 @@ use crate::hook_state::HookOffer;
 use crate::router_evidence::RouterTests;
 use crate::trackers::PriorityChange;
 use crate::vip_offer::{Member, Offer};
-use crate::vip_state::{Link, Peerings};
+use crate::vip_state::{LanLink, Peerings};
 use crate::{ArpBudget, BetterServed, Fitness, OwnServer, handicap, hooks};
 
 /// The interval at which the drivers poll, which equals the refresh interval of the status.
@@ -330,7 +330,7 @@ impl Advertiser {
     }
 
     /// Sets the link state of each VIP. A VIP without an entry is not offered by ARP or NDP.
-    pub(crate) fn set_links(&self, links: BTreeMap<IpAddr, Link>) {
+    pub(crate) fn set_links(&self, links: BTreeMap<IpAddr, LanLink>) {
         self.change(|state| replace(&mut state.inputs.links, links));
     }
 

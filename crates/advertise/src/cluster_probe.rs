@@ -13,7 +13,9 @@ use anyhow::Context as _;
 use phalanx_config::{Config, Seed, ServiceSpec};
 use phalanx_flow::decide::Outcome;
 use phalanx_forwarder::Forwarder;
-use phalanx_linux::{DiscoverySocket, EthernetSocket, Family, Hop, Link, Lookup, Netlink, RouteKind};
+use phalanx_linux::{
+    DiscoverySocket, EthernetSocket, Family, Link, Lookup, Netlink, ResolvedRoute, RouteKind,
+};
 use phalanx_membership::Sign;
 
 use crate::bgp_speaker::has_installed_default_route;
@@ -148,7 +150,7 @@ impl Worker {
     }
 
     /// Finds the route to a VIP, and has the kernel resolve its next hop.
-    fn resolve(&mut self, vip: IpAddr, interfaces: &[u32]) -> Option<Hop> {
+    fn resolve(&mut self, vip: IpAddr, interfaces: &[u32]) -> Option<ResolvedRoute> {
         // A member that is also a backend has the VIP itself. A lookup for an interface passes over that local route.
         let hop = [0].iter().chain(interfaces).find_map(|&index| {
             let hop = self.netlink.lookup(&Lookup { index, ..Lookup::to(vip) }).ok()?;
@@ -167,7 +169,7 @@ impl Worker {
     }
 
     /// Pings a VIP, unless its next hop has not replied.
-    fn ping(&mut self, vip: IpAddr, hop: &Hop, links: &[Link]) -> Option<Ping> {
+    fn ping(&mut self, vip: IpAddr, hop: &ResolvedRoute, links: &[Link]) -> Option<Ping> {
         let to = self.netlink.neighbour(hop.index, hop.gateway.unwrap_or(vip)).ok()??.usable_mac()?;
         let from = links.iter().find(|link| link.index == hop.index)?.mac?;
         // A host that has the VIP prefers it as the source, and a forwarder does not answer that.

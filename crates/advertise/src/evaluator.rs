@@ -25,7 +25,7 @@ use crate::router_evidence::{RouterEvidence, RouterTests};
 use crate::takeover_delay::{self, Delayed, Takeovers};
 use crate::trackers::PriorityChange;
 use crate::vip_offer::{Gateways, Member, Offer, VipOffer};
-use crate::vip_state::{Facts, Link, Method, Peerings, Reason, VipEvent, VipState, can_advertise};
+use crate::vip_state::{Facts, LanLink, Method, Peerings, Reason, VipEvent, VipState, can_advertise};
 use crate::{BetterServed, Fitness, Placements, ServerState, StepDownCause};
 
 /// Everything that determines which VIPs this member advertises.
@@ -69,7 +69,7 @@ pub(crate) struct Inputs {
     /// The services whose connections this member has counted, and whether any is open.
     pub(crate) open: BTreeMap<ServiceKey, bool>,
     /// This member's link to the LAN of each VIP and gateway.
-    pub(crate) links: BTreeMap<IpAddr, Link>,
+    pub(crate) links: BTreeMap<IpAddr, LanLink>,
     pub(crate) routers: RouterTests,
     /// The peers to which this member keeps losing packets.
     pub(crate) lossy: BTreeSet<MemberId>,
@@ -173,7 +173,10 @@ impl Evaluator {
         let open = inputs.open.iter().filter_map(|(service, open)| open.then_some(*service)).collect();
         // The subnet may also be on an interface that the forwarder lacks.
         let is_on_link = |address: &&IpAddr| {
-            inputs.links.get(address).map_or(inputs.answer_arp, |link| !matches!(link, Link::Guessed { .. }))
+            inputs
+                .links
+                .get(address)
+                .map_or(inputs.answer_arp, |link| !matches!(link, LanLink::Guessed { .. }))
         };
         self.routers.handle_tests(self.local, &inputs.routers, &inputs.members);
         let addresses = || inputs.addresses().map(|(address, _)| address);
@@ -335,7 +338,7 @@ impl Evaluator {
 
     /// Returns this member's link to the LAN of `address`. It guesses that LAN only if no active peer knows it, and begins
     /// to only when all that own flows have looked.
-    fn link<'a>(&self, inputs: &'a Inputs, address: IpAddr) -> &'a Link {
+    fn link<'a>(&self, inputs: &'a Inputs, address: IpAddr) -> &'a LanLink {
         let is_guessing = || self.offer.vips.get(&address).is_some_and(|vip| vip.l2);
         let may_know = |peer: &Member| {
             let is_undecided = peer.vip(address).is_none() && !peer.defers();
@@ -344,8 +347,8 @@ impl Evaluator {
                 && (peer.knows_lan_of(address) || is_undecided && !is_guessing())
         };
         match inputs.links.get(&address) {
-            Some(Link::Guessed { .. }) if inputs.members.iter().any(may_know) => &Link::OffSubnet,
-            link => link.unwrap_or(&Link::OffSubnet),
+            Some(LanLink::Guessed { .. }) if inputs.members.iter().any(may_know) => &LanLink::OffSubnet,
+            link => link.unwrap_or(&LanLink::OffSubnet),
         }
     }
 
@@ -381,7 +384,7 @@ impl Evaluator {
     ) -> Advertisement {
         let [l2, route, bgp] = verdicts;
         let unheard = match self.link(inputs, address) {
-            Link::Up { unheard } | Link::Guessed { unheard } => unheard,
+            LanLink::Up { unheard } | LanLink::Guessed { unheard } => unheard,
             _ => &BTreeSet::new(),
         };
         // Members that do not hear each other serve different neighbours, so each elects among those that it hears.
@@ -438,7 +441,7 @@ impl Evaluator {
 
 /// Applies [`can_advertise`] to each advertising method (ARP and NDP, kernel routes, BGP) that this member is configured
 /// for. A gateway always uses the first, and never the others.
-fn judge(inputs: &Inputs, address: IpAddr, link: &Link, facts: &Facts<'_>) -> Verdicts {
+fn judge(inputs: &Inputs, address: IpAddr, link: &LanLink, facts: &Facts<'_>) -> Verdicts {
     let l2 = || match (can_advertise(facts, Method::L2(link)), inputs.placements.get(&address)) {
         (Err(Reason::OffSubnet), Some(Placement::Interfaces(names))) => {
             Err(Reason::NoInterface(names.clone()))

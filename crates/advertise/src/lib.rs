@@ -1,5 +1,5 @@
 //! Makes VIPs reachable: the [`L2Announcer`] answers ARP and NDP on a LAN, the [`BgpSpeaker`] talks to routers, and
-//! [`Routes`] installs the kernel routes that BIRD or FRR advertise. All follow the [`Advertiser`], which decides what
+//! [`KernelRoutes`] installs the kernel routes that BIRD or FRR advertise. All follow the [`Advertiser`], which decides what
 //! this member can advertise (docs/contributing/design/advertising.md).
 //!
 //! The floating gateway of NAT backends is treated as a VIP that is advertised only by ARP or NDP, whatever the state
@@ -53,7 +53,7 @@ pub use phalanx_bgp::Shutdown;
 pub use phalanx_config::{Placements, Restriction};
 pub use phalanx_decisions::backends::ServerState;
 pub use pinger::{PingRoute, Pinger};
-pub use routes::{Routes, WITHDRAWN_FOR};
+pub use routes::{KernelRoutes, WITHDRAWN_FOR};
 pub use trackers::Trackers;
 pub use vip_offer::Offer;
-pub use vip_state::Link;
+pub use vip_state::LanLink;

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::takeover_delay::Delayed;
 use crate::trackers::PriorityChange;
 use crate::vip_offer::{Member, VipOffer, octets};
-use crate::vip_state::Link;
+use crate::vip_state::LanLink;
 
 /// This member's server for one service.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -112,7 +112,7 @@ impl Ranking {
 pub(crate) struct Situation<'a> {
     pub(crate) local: MemberId,
     pub(crate) servers: &'a [OwnServer],
-    pub(crate) links: &'a BTreeMap<IpAddr, Link>,
+    pub(crate) links: &'a BTreeMap<IpAddr, LanLink>,
     pub(crate) members: &'a [Member],
     pub(crate) is_ready: bool,
     pub(crate) is_leaving: bool,
@@ -165,7 +165,7 @@ impl ServerOffer {
             Self { is_leaving: situation.is_leaving && !situation.servers.is_empty(), ..Self::default() };
         for server in situation.servers {
             let state = match situation.links.get(&server.service.address) {
-                Some(Link::Down { interface }) => {
+                Some(LanLink::Down { interface }) => {
                     ServerState::Unreachable(format!("its interface {interface} is down or has no carrier"))
                 }
                 _ => server.state.clone(),

@@ -41,7 +41,7 @@ type VipStates = BTreeMap<IpAddr, Option<String>>;
 
 /// The kernel routes that this member installs for its VIPs. Clones share the same routes.
 #[derive(Clone, Debug)]
-pub struct Routes(Arc<Mutex<Table>>);
+pub struct KernelRoutes(Arc<Mutex<Table>>);
 
 #[derive(Debug)]
 struct Table {
@@ -62,7 +62,7 @@ struct Table {
     renewed: Instant,
 }
 
-impl Routes {
+impl KernelRoutes {
     /// Creates the device, without any routes yet. Returns `None` unless `member.route_table` is set.
     pub fn open(config: &Config, problems: Problems) -> phalanx_linux::Result<Option<Self>> {
         let Some(table) = config.member.route_table else { return Ok(None) };

@@ -11,7 +11,7 @@ use phalanx_flow::MemberId;
 
 use crate::member_servers::{OwnServer, ServerOffer, groups, preference};
 use crate::vip_offer::Member;
-use crate::vip_state::Link;
+use crate::vip_state::LanLink;
 
 /// How much longer a standby waits for a holder that is back, but not ready yet. A member whose link returns is ready
 /// within three seconds, and then either takes the VIP back or releases it.
@@ -37,7 +37,7 @@ pub(crate) struct Facts<'a> {
     /// This member's offer from the last evaluation, which `members` has too.
     pub(crate) own: &'a ServerOffer,
     pub(crate) members: &'a [Member],
-    pub(crate) links: &'a BTreeMap<IpAddr, Link>,
+    pub(crate) links: &'a BTreeMap<IpAddr, LanLink>,
     /// The member is ready, and knows its peers' offers.
     pub(crate) can_judge: bool,
 }
@@ -90,7 +90,7 @@ impl Takeovers {
 
 impl Facts<'_> {
     fn has_links(&self, vips: &[IpAddr]) -> bool {
-        !vips.iter().any(|vip| matches!(self.links.get(vip), Some(Link::Down { .. })))
+        !vips.iter().any(|vip| matches!(self.links.get(vip), Some(LanLink::Down { .. })))
     }
 }
 
@@ -135,7 +135,7 @@ impl Takeover {
         // The election skips a peer that gossip reaches but that is not heard on the LAN, so it counts as silent.
         let is_heard = |member: MemberId| {
             !vips.iter().any(|vip| match facts.links.get(vip) {
-                Some(Link::Up { unheard } | Link::Guessed { unheard }) => unheard.contains(&member),
+                Some(LanLink::Up { unheard } | LanLink::Guessed { unheard }) => unheard.contains(&member),
                 _ => false,
             })
         };

@@ -59,7 +59,7 @@ impl VipState {
 
 /// This member's connection to the LAN of one VIP.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Link {
+pub enum LanLink {
     /// A running interface is on the VIP's subnet.
     Up {
         /// The peers that are known not to be heard on that LAN.
@@ -119,7 +119,7 @@ impl Peerings {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Method<'a> {
     /// The VIP is advertised by ARP or NDP.
-    L2(&'a Link),
+    L2(&'a LanLink),
     /// A route, by BGP or in the kernel for a routing daemon.
     Route,
 }
@@ -190,10 +190,10 @@ pub(crate) fn can_advertise(facts: &Facts<'_>, method: Method<'_>) -> Result<(),
         return Err(Reason::Barred(why.to_owned()));
     }
     match method {
-        Method::L2(Link::OffSubnet) => return Err(Reason::OffSubnet),
-        Method::L2(Link::Down { interface }) => return Err(Reason::LinkDown(interface.clone())),
-        Method::L2(Link::NoReplyPath { why }) => return Err(Reason::NoReplyPath(why.clone())),
-        Method::L2(Link::Up { .. } | Link::Guessed { .. }) | Method::Route => {}
+        Method::L2(LanLink::OffSubnet) => return Err(Reason::OffSubnet),
+        Method::L2(LanLink::Down { interface }) => return Err(Reason::LinkDown(interface.clone())),
+        Method::L2(LanLink::NoReplyPath { why }) => return Err(Reason::NoReplyPath(why.clone())),
+        Method::L2(LanLink::Up { .. } | LanLink::Guessed { .. }) | Method::Route => {}
     }
     match facts.state {
         VipState::New => Err(facts.awaited.map_or(Reason::NotReady, Reason::Awaits)),
@@ -275,7 +275,7 @@ mod tests {
             awaited: None,
             backends: &Backends::Up,
         };
-        let up = Link::Up { unheard: BTreeSet::new() };
+        let up = LanLink::Up { unheard: BTreeSet::new() };
         let down = Backends::Down("web".to_owned());
         for method in [Method::L2(&up), Method::Route] {
             let check = |facts| can_advertise(&facts, method);
@@ -289,8 +289,8 @@ mod tests {
             let withheld = Facts { state: Withheld, backends: &down, ..good };
             assert_eq!(check(withheld), Err(Reason::Backends(down.clone())));
         }
-        let unplugged = Link::Down { interface: "eth0".to_owned() };
+        let unplugged = LanLink::Down { interface: "eth0".to_owned() };
         assert_eq!(can_advertise(&good, Method::L2(&unplugged)), Err(Reason::LinkDown("eth0".to_owned())));
-        assert_eq!(can_advertise(&good, Method::L2(&Link::OffSubnet)), Err(Reason::OffSubnet));
+        assert_eq!(can_advertise(&good, Method::L2(&LanLink::OffSubnet)), Err(Reason::OffSubnet));
     }
 }

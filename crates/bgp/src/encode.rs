@@ -19,7 +19,7 @@ use netgauze_bgp_pkt::update::BgpUpdateMessage;
 use netgauze_iana::address_family::{AddressFamily, AddressType};
 use netgauze_parse_utils::WritablePdu as _;
 
-use crate::{Attributes, Families, Role, Settings, Shutdown};
+use crate::{Attributes, Families, Role, SessionSettings, Shutdown};
 
 /// Stands for an AS number that does not fit into two bytes (RFC 6793 §9).
 const AS_TRANS: u16 = 23_456;
@@ -47,7 +47,7 @@ pub(crate) fn write(message: &BgpMessage, out: &mut Vec<u8>) {
 }
 
 /// Builds the OPEN. An IPv4 session offers IPv4 only, because it has no next hop for IPv6 routes.
-pub(crate) fn open(settings: &Settings) -> BgpMessage {
+pub(crate) fn open(settings: &SessionSettings) -> BgpMessage {
     let family =
         |family| BgpCapability::MultiProtocolExtensions(MultiProtocolExtensionsCapability::new(family));
     let mut capabilities = vec![
@@ -74,7 +74,7 @@ pub(crate) fn open(settings: &Settings) -> BgpMessage {
 }
 
 /// Appends the UPDATEs that withdraw `addresses`.
-pub(crate) fn withdraw(settings: &Settings, addresses: &[IpAddr], out: &mut Vec<u8>) {
+pub(crate) fn withdraw(settings: &SessionSettings, addresses: &[IpAddr], out: &mut Vec<u8>) {
     for nlri in batches(addresses) {
         let multiprotocol =
             |value| BgpUpdateMessage::new([], path_attributes(vec![Value::MpUnreach(value)]), []);
@@ -100,7 +100,7 @@ pub(crate) fn end_of_rib(families: Families, out: &mut Vec<u8>) {
 
 /// Appends the UPDATEs that advertise `addresses`. `has_as4` says whether the peer reads four-byte AS numbers.
 pub(crate) fn advertise(
-    settings: &Settings,
+    settings: &SessionSettings,
     has_as4: bool,
     attributes: &Attributes,
     addresses: &[IpAddr],
@@ -152,7 +152,7 @@ fn batches(addresses: &[IpAddr]) -> Vec<Nlri> {
 }
 
 /// Returns all path attributes but the next hop.
-fn common_values(settings: &Settings, has_as4: bool, attributes: &Attributes) -> Vec<Value> {
+fn common_values(settings: &SessionSettings, has_as4: bool, attributes: &Attributes) -> Vec<Value> {
     let mut values = vec![Value::Origin(Origin::IGP)];
     let shutdown =
         attributes.shutdown.map(|stage| if settings.is_internal() { Shutdown::Graceful } else { stage });

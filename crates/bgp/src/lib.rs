@@ -23,7 +23,7 @@ pub use bfd::{BFD_MULTIHOP_PORT, BFD_PORT, Bfd, BfdSettings};
 pub use bfd_gate::BfdGate;
 pub use default_route::{DefaultRoute, DefaultRoutes};
 pub use role::Role;
-pub use session::{Cease, Families, Session, Settings, State};
+pub use session::{Cease, Families, Session, SessionSettings, State};
 
 #[cfg(test)]
 #[expect(clippy::disallowed_methods, reason = "tests need one instant to count from")]

@@ -24,7 +24,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The parameters of a session.
 #[derive(Clone, Copy, Debug)]
-pub struct Settings {
+pub struct SessionSettings {
     /// The speaker's AS number.
     pub local_asn: u32,
     /// The AS number that the router must have. `None` accepts any but the speaker's own.
@@ -41,7 +41,7 @@ pub struct Settings {
     pub role: Option<Role>,
 }
 
-impl Settings {
+impl SessionSettings {
     pub(crate) fn is_internal(&self) -> bool {
         self.peer_asn == Some(self.local_asn)
     }
@@ -94,7 +94,7 @@ pub enum Cease {
 /// [`poll_timeout`](Self::poll_timeout).
 #[derive(Debug)]
 pub struct Session {
-    settings: Settings,
+    settings: SessionSettings,
     state: State,
     families: Families,
     has_as4: bool,
@@ -125,7 +125,7 @@ enum Pending {
 
 impl Session {
     /// Begins a session on a connection that has just opened.
-    pub fn new(now: Instant, settings: Settings) -> Self {
+    pub fn new(now: Instant, settings: SessionSettings) -> Self {
         let mut queued = Vec::new();
         encode::write(&encode::open(&settings), &mut queued);
         Self {

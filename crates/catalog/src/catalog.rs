@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use siphasher::sip::SipHasher13;
 
-use crate::record::{Author, Key, Record, ReplicaId, Update, Version};
+use crate::record::{Author, CatalogRecord, Key, ReplicaId, Update, Version};
 use crate::service::{Service, hash_version};
 use crate::version_vector::VersionVector;
 
@@ -48,7 +48,7 @@ impl Catalog {
     }
 
     /// Returns the record with this key, which may be a tombstone.
-    pub(crate) fn record(&self, key: &Key) -> Option<&Record> {
+    pub(crate) fn record(&self, key: &Key) -> Option<&CatalogRecord> {
         self.services.get(&key.service)?.records.get(&key.backend)
     }
 
@@ -81,7 +81,7 @@ impl Catalog {
             return None;
         }
         let version = self.next_version(wall_ms);
-        let record = |value| Some(Record { version, author: author.clone(), value });
+        let record = |value| Some(CatalogRecord { version, author: author.clone(), value });
         self.replace(updates.into_iter().map(|Update { key, value }| (key, record(value))).collect());
         self.seen.add(version);
         Some(version)
@@ -98,14 +98,14 @@ impl Catalog {
     }
 
     /// Iterates over all records, including tombstones.
-    pub(crate) fn records(&self) -> impl Iterator<Item = (&String, &Option<String>, &Record)> {
+    pub(crate) fn records(&self) -> impl Iterator<Item = (&String, &Option<String>, &CatalogRecord)> {
         self.services.iter().flat_map(|(identity, service)| {
             service.records.iter().map(move |(backend, record)| (identity, backend, record))
         })
     }
 
     /// Sets records, or drops those that are `None`.
-    pub(crate) fn replace(&mut self, records: Vec<(Key, Option<Record>)>) {
+    pub(crate) fn replace(&mut self, records: Vec<(Key, Option<CatalogRecord>)>) {
         let mut by_service: BTreeMap<String, Vec<_>> = BTreeMap::new();
         for (Key { service, backend }, record) in records {
             by_service.entry(service).or_default().push((backend, record));

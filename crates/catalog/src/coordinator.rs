@@ -4,7 +4,7 @@
 //! Of two members that do so at once, at least one sees the other's ticket, and the later ticket yields. So edits exclude
 //! each other among members that reach each other, and each starts from the result of the one before.
 //!
-//! The functions are `async` only to wait for the [`Host`]. They need no runtime, so the simulator runs them too.
+//! The functions are `async` only to wait for the [`CoordinatorHost`]. They need no runtime, so the simulator runs them too.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -76,7 +76,7 @@ pub struct Answer {
     pub origin: Origin,
 }
 
-/// What merging has done, for [`Host::commit`].
+/// What merging has done, for [`CoordinatorHost::commit`].
 #[derive(Debug, Default)]
 pub struct Pulled {
     /// The conflicts that this member was the first to see.
@@ -87,7 +87,7 @@ pub struct Pulled {
 
 /// The member around a [`Coordinator`].
 #[expect(async_fn_in_trait, reason = "the daemon's futures are `Send`, and the simulator's are not")]
-pub trait Host {
+pub trait CoordinatorHost {
     /// The catalog that was last committed.
     fn catalog(&self) -> &Catalog;
     /// Where that catalog was last edited.
@@ -159,7 +159,7 @@ impl Coordinator {
 
     /// Pulls from one peer whose digest differs, if any. Returns the delay until the next call, or `None` if the next
     /// call is due only when gossip shows a change.
-    pub async fn compare(&mut self, host: &mut impl Host) -> Option<Duration> {
+    pub async fn compare(&mut self, host: &mut impl CoordinatorHost) -> Option<Duration> {
         let peers = host.peers();
         self.foreign.retain(|id| peers.iter().any(|peer| peer.id == *id));
         if let Some(delay) = self.catch_up(host).await {
@@ -177,7 +177,7 @@ impl Coordinator {
 
     /// Returns a remote peer whose digest differs, if any. The caller fetches from it in the background, so that the WAN
     /// delays no pull within the site, and passes the answer to [`Self::handle_remote`].
-    pub fn poll_remote(&mut self, host: &impl Host) -> Option<Peer> {
+    pub fn poll_remote(&mut self, host: &impl CoordinatorHost) -> Option<Peer> {
         if !self.has_caught_up {
             return None;
         }
@@ -190,7 +190,7 @@ impl Coordinator {
     /// Merges a remote peer's answer. `peer` is from before the fetch.
     pub async fn handle_remote(
         &mut self,
-        host: &mut impl Host,
+        host: &mut impl CoordinatorHost,
         peer: Peer,
         answer: Result<Answer, String>,
     ) -> Result<(), String> {
@@ -202,19 +202,19 @@ impl Coordinator {
     }
 
     /// Merges what a peer has.
-    pub async fn pull(&mut self, host: &mut impl Host, peer: u32) -> Result<(), String> {
+    pub async fn pull(&mut self, host: &mut impl CoordinatorHost, peer: u32) -> Result<(), String> {
         self.pull_from(host, &[peer]).await.failed.pop().map_or(Ok(()), |(_, why)| Err(why))
     }
 
     /// Merges what all peers have, without waiting for their edits. That suffices for a dry run.
-    pub async fn refresh(&mut self, host: &mut impl Host) -> Result<Turn, Denied> {
+    pub async fn refresh(&mut self, host: &mut impl CoordinatorHost) -> Result<Turn, Denied> {
         self.catch_up(host).await;
         let round = self.pull_from_all(host).await;
         turn(host, round)
     }
 
     /// Waits until `member`, which is this one, may edit. After an error it has no ticket.
-    pub async fn take_turn(&mut self, host: &mut impl Host, member: u32) -> Result<Turn, Denied> {
+    pub async fn take_turn(&mut self, host: &mut impl CoordinatorHost, member: u32) -> Result<Turn, Denied> {
         self.catch_up(host).await;
         let own = Ticket { since_ms: host.wall_ms(), member };
         let ([mut pause, longest], mut waited, mut claims) = (TURN_PAUSES, Duration::ZERO, true);
@@ -240,7 +240,7 @@ impl Coordinator {
 
     /// Lets a joining member go on once it has the active members' catalog in force. Until then it would drop the
     /// connections of the services that it lacks. Returns the delay until the next attempt if it could pull from none.
-    async fn catch_up(&mut self, host: &mut impl Host) -> Option<Duration> {
+    async fn catch_up(&mut self, host: &mut impl CoordinatorHost) -> Option<Duration> {
         if self.has_caught_up || host.presence() == Presence::Searching {
             return None;
         }
@@ -262,14 +262,14 @@ impl Coordinator {
     }
 
     /// Suspected and joining peers are asked too, because they may regard themselves as active.
-    async fn pull_from_all(&mut self, host: &mut impl Host) -> Round {
+    async fn pull_from_all(&mut self, host: &mut impl CoordinatorHost) -> Round {
         let peers = host.peers();
         let mut round = self.pull_from(host, &peers.iter().map(|peer| peer.id).collect::<Vec<_>>()).await;
         round.failed.retain(|(id, _)| peers.iter().any(|peer| peer.id == *id && peer.is_active));
         round
     }
 
-    async fn pull_from(&mut self, host: &mut impl Host, peers: &[u32]) -> Round {
+    async fn pull_from(&mut self, host: &mut impl CoordinatorHost, peers: &[u32]) -> Round {
         let pull = host.catalog().pull();
         let answers = host.fetch(peers, &pull).await;
         self.merge(host, peers, answers).await
@@ -277,7 +277,7 @@ impl Coordinator {
 
     async fn merge(
         &mut self,
-        host: &mut impl Host,
+        host: &mut impl CoordinatorHost,
         peers: &[u32],
         answers: Vec<Result<Answer, String>>,
     ) -> Round {
@@ -319,7 +319,7 @@ impl Coordinator {
     }
 
     /// Rejects an answer if it and this member's catalog belong to different clusters.
-    fn admit(&mut self, host: &impl Host, peer: u32, answer: Answer) -> Result<Answer, String> {
+    fn admit(&mut self, host: &impl CoordinatorHost, peer: u32, answer: Answer) -> Result<Answer, String> {
         let ours = Side {
             is_empty: host.catalog().latest_ms() == 0,
             origin: host.origin(),
@@ -336,7 +336,7 @@ impl Coordinator {
     }
 }
 
-fn turn(host: &impl Host, Round { failed, clocks, .. }: Round) -> Result<Turn, Denied> {
+fn turn(host: &impl CoordinatorHost, Round { failed, clocks, .. }: Round) -> Result<Turn, Denied> {
     clocks::check(host.wall_ms(), &clocks, host.catalog().latest_ms()).map_err(Denied::Clock)?;
     Ok(Turn { silent: failed })
 }

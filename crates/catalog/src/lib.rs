@@ -22,10 +22,10 @@ mod version_vector;
 
 pub use catalog::{Catalog, TOMBSTONE_LIFETIME};
 pub use clocks::{CLOCK_TOLERANCE, WrongClock};
-pub use coordinator::{Answer, Coordinator, Denied, Host, Peer, Presence, Pulled, Ticket, Turn};
+pub use coordinator::{Answer, Coordinator, CoordinatorHost, Denied, Peer, Presence, Pulled, Ticket, Turn};
 pub use notes::{Conflict, MAX_REVISIONS, Revision, Transition};
 pub use origin::{Origin, Stamp};
-pub use record::{Author, Record, ReplicaId, Version};
+pub use record::{Author, CatalogRecord, ReplicaId, Version};
 pub use service::{Definition, Service};
 pub use statement::Statement;
-pub use sync::{Delta, Merged, Pull};
+pub use sync::{Delta, MergeResult, Pull};

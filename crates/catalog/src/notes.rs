@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
 use crate::catalog::Catalog;
-use crate::record::{Author, Key, Record, Update, Version};
+use crate::record::{Author, CatalogRecord, Key, Update, Version};
 use crate::service::{Definition, hash_version};
 
 /// The most revisions that are kept.
@@ -27,7 +27,7 @@ const CLUSTER: &str = "#cluster";
 
 /// One edit of the catalog.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Revision<'a>(&'a Record);
+pub struct Revision<'a>(&'a CatalogRecord);
 
 /// What an edit did to one service. `None` stands for no service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,7 +114,8 @@ impl Catalog {
         let revisions: Vec<Version> = self.revisions().map(|one| one.version()).collect();
         let services = self.services.iter().filter(move |(identity, service)| {
             let is_restated = service.is_whole() && service.settings().is_some();
-            let is_unrecorded = |one: &Record| one.version > revision && !revisions.contains(&one.version);
+            let is_unrecorded =
+                |one: &CatalogRecord| one.version > revision && !revisions.contains(&one.version);
             !identity.starts_with(NOTE) && !is_restated && service.latest().is_some_and(is_unrecorded)
         });
         services.map(|(identity, _)| identity.as_str())
@@ -141,7 +142,7 @@ impl Catalog {
         self.replace(surplus.map(|(_, (identity, _))| (key(identity.clone()), None)).collect());
     }
 
-    fn notes(&self, kind: &str) -> impl DoubleEndedIterator<Item = (&String, &Record)> {
+    fn notes(&self, kind: &str) -> impl DoubleEndedIterator<Item = (&String, &CatalogRecord)> {
         let notes = self.services.range(kind.to_owned()..format!("{kind}{}", char::MAX));
         notes.filter_map(|(identity, note)| Some((identity, note.latest()?)))
     }
@@ -173,6 +174,6 @@ fn key(identity: String) -> Key {
 }
 
 /// Returns `None` for a tombstone, and for a note of a later release that this one cannot read.
-fn decode<T: DeserializeOwned>(record: &Record) -> Option<T> {
+fn decode<T: DeserializeOwned>(record: &CatalogRecord) -> Option<T> {
     serde_json::from_str(record.value.as_deref()?).ok()
 }

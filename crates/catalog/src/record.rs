@@ -36,7 +36,7 @@ pub(crate) struct Key {
 
 /// The latest write to a service's settings, or to one of its backends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct CatalogRecord {
     /// Of two records with one key, the higher version wins.
     pub version: Version,
     /// Who wrote the record.

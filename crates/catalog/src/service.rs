@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
 use crate::notes::NOTE;
-use crate::record::{Record, Version};
+use crate::record::{CatalogRecord, Version};
 
 /// The key of a tombstone that marks the latest write of the whole service. No backend has this identity.
 pub(crate) const STATED: &str = "";
@@ -28,7 +28,7 @@ pub struct Definition {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Service {
     /// The service's own record has the key `None`.
-    pub(crate) records: BTreeMap<Option<String>, Record>,
+    pub(crate) records: BTreeMap<Option<String>, CatalogRecord>,
 }
 
 impl Service {
@@ -57,7 +57,7 @@ impl Service {
     }
 
     /// The record that was written last.
-    pub fn latest(&self) -> Option<&Record> {
+    pub fn latest(&self) -> Option<&CatalogRecord> {
         self.records.values().max_by_key(|record| record.version)
     }
 
@@ -94,10 +94,10 @@ impl Service {
 
     /// Iterates over the keys of the records that have expired, given the time before which removals are forgotten.
     pub(crate) fn expired(&self, before_ms: u64) -> impl Iterator<Item = &Option<String>> {
-        let is_old = move |record: &Record| record.version.at_ms < before_ms;
+        let is_old = move |record: &CatalogRecord| record.version.at_ms < before_ms;
         let is_note = self.records.keys().flatten().next().is_some_and(|key| key == NOTE);
         let is_gone = !is_note && self.settings().is_none() && self.latest().is_some_and(is_old);
-        let is_expired = move |key: &Option<String>, record: &Record| {
+        let is_expired = move |key: &Option<String>, record: &CatalogRecord| {
             is_gone
                 || (key.as_ref().is_some_and(|key| key != STATED) && record.value.is_none() && is_old(record))
         };

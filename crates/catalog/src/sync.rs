@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::catalog::Catalog;
 use crate::notes::{self, Conflict, NOTE, Transition};
-use crate::record::{Key, Record, Version};
+use crate::record::{CatalogRecord, Key, Version};
 use crate::service::Service;
 use crate::version_vector::VersionVector;
 
@@ -34,12 +34,12 @@ pub struct Delta {
     content_digest: u64,
     /// True if `records` has all of the sender's records.
     is_snapshot: bool,
-    records: Vec<(Key, Record)>,
+    records: Vec<(Key, CatalogRecord)>,
 }
 
 /// The result of [`Catalog::merge`].
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Merged {
+pub struct MergeResult {
     /// The changes that lost to a concurrent one.
     pub conflicts: Vec<Conflict>,
     /// True if the replica must also pull [`Pull::SNAPSHOT`] from the same peer.
@@ -60,7 +60,8 @@ impl Catalog {
 
     /// Answers a peer's request.
     pub fn answer(&self, pull: &Pull) -> Delta {
-        let is_new = |record: &Record| pull.seen.as_ref().is_none_or(|seen| !seen.covers(record.version));
+        let is_new =
+            |record: &CatalogRecord| pull.seen.as_ref().is_none_or(|seen| !seen.covers(record.version));
         // Most requests are from members that are up to date.
         let searched = if pull.seen.as_ref() == Some(&self.seen) { 0 } else { usize::MAX };
         let records = self.records().take(searched).filter(|(_, _, record)| is_new(record)).map(
@@ -83,7 +84,7 @@ impl Catalog {
 
     /// Merges a snapshot, or the answer to one of this replica's own pulls. Answers may arrive late, repeatedly and in
     /// any order.
-    pub fn merge(&mut self, delta: Delta) -> Merged {
+    pub fn merge(&mut self, delta: Delta) -> MergeResult {
         let mut changes = if delta.is_snapshot { self.removed_from(&delta) } else { Vec::new() };
         // For each service with new records: ours and those records, if the sender had not seen ours.
         let mut concurrent = BTreeMap::<String, Option<(Arc<Service>, Service)>>::new();
@@ -111,7 +112,7 @@ impl Catalog {
             both.and_then(|(ours, theirs)| self.conflict(service, &ours, &theirs))
         });
         let differs = self.seen == delta.seen && self.content_digest() != delta.content_digest;
-        Merged { conflicts: conflicts.collect(), needs_snapshot: differs && !delta.is_snapshot }
+        MergeResult { conflicts: conflicts.collect(), needs_snapshot: differs && !delta.is_snapshot }
     }
 
     /// Makes conflicts known to all members, until an operator acknowledges them.
@@ -176,7 +177,7 @@ impl Catalog {
     }
 
     /// Lists our records that the sender of a snapshot has seen, but no longer has.
-    fn removed_from(&self, snapshot: &Delta) -> Vec<(Key, Option<Record>)> {
+    fn removed_from(&self, snapshot: &Delta) -> Vec<(Key, Option<CatalogRecord>)> {
         let theirs: BTreeSet<_> =
             snapshot.records.iter().map(|(key, _)| (&key.service, &key.backend)).collect();
         let removed = self.records().filter(|(service, backend, record)| {

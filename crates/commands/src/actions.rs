@@ -13,7 +13,7 @@ use crate::drain_wait::{POLL_INTERVAL, millis};
 use crate::output::{EXIT_USAGE, print, print_error, print_json};
 use crate::text;
 use crate::wait_for_exit::DaemonProcess;
-use crate::{Daemon, drain_wait, undrain_wait, wait};
+use crate::{DaemonArgs, drain_wait, undrain_wait, wait};
 
 /// The timeout of `leave --wait`. Handing over millions of connections is slow, and the supervisor's stop timeout
 /// expires first.
@@ -105,7 +105,7 @@ pub struct Undrain {
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = humantime::parse_duration, requires = "wait")]
     timeout: Duration,
     #[command(flatten)]
-    pub(crate) daemon: Daemon,
+    pub(crate) daemon: DaemonArgs,
 }
 
 /// The arguments of `phalanx weight`.
@@ -130,14 +130,14 @@ pub(crate) struct Bounds {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    pub(crate) daemon: Daemon,
+    pub(crate) daemon: DaemonArgs,
 }
 
 /// Drains a backend, a member or a site on the whole cluster.
 pub(crate) async fn drain(
     Drain { subject, site, deadline, wait, timeout, dry_run, keep_others, bounds }: Drain,
 ) -> anyhow::Result<ExitCode> {
-    let Daemon { connection, json } = &bounds.daemon;
+    let DaemonArgs { connection, json } = &bounds.daemon;
     let client = connection.for_action()?;
     let order = Order {
         site,
@@ -154,7 +154,7 @@ pub(crate) async fn drain(
 }
 
 /// Makes the daemon reload its configuration file.
-pub(crate) async fn reload(Daemon { connection, json }: &Daemon) -> anyhow::Result<ExitCode> {
+pub(crate) async fn reload(DaemonArgs { connection, json }: &DaemonArgs) -> anyhow::Result<ExitCode> {
     let client = connection.for_action()?;
     let response = client.send(post("/v1/reload").timeout(RELOAD_TIMEOUT)).await?;
     let result: Reload = match response.status() {
@@ -246,7 +246,7 @@ pub struct Leave {
     #[arg(long)]
     reset: bool,
     #[command(flatten)]
-    pub(crate) daemon: Daemon,
+    pub(crate) daemon: DaemonArgs,
 }
 
 /// Asks the member to leave the cluster.

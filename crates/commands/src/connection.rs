@@ -21,7 +21,7 @@ const TOKEN_VARIABLE: &str = "PHALANX_TOKEN";
 
 /// The options that select the daemon and the output format.
 #[derive(Clone, Debug, Args)]
-pub struct Daemon {
+pub struct DaemonArgs {
     /// Print the API response as JSON.
     #[arg(long)]
     pub(crate) json: bool,

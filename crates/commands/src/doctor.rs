@@ -7,7 +7,7 @@ use phalanx_admin::{DoctorReport, Outcome};
 
 use crate::client::Request;
 use crate::query::show_from;
-use crate::{Daemon, text};
+use crate::{DaemonArgs, text};
 
 const EXIT_FAILED: u8 = 3;
 const EXIT_UNTESTED: u8 = 4;
@@ -22,7 +22,7 @@ pub struct Doctor {
     #[arg(long)]
     all: bool,
     #[command(flatten)]
-    daemon: Daemon,
+    daemon: DaemonArgs,
 }
 
 pub(crate) async fn doctor(Doctor { all, daemon }: &Doctor) -> anyhow::Result<ExitCode> {

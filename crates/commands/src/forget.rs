@@ -7,7 +7,7 @@ use phalanx_admin::{ForgetOrder, Members};
 
 use crate::actions::print_result;
 use crate::client::Request;
-use crate::{Daemon, names};
+use crate::{DaemonArgs, names};
 
 /// The arguments of `phalanx forget`.
 #[derive(Clone, Debug, clap::Args)]
@@ -16,7 +16,7 @@ pub struct Forget {
     #[arg(value_name = "MEMBER")]
     member: String,
     #[command(flatten)]
-    pub(crate) daemon: Daemon,
+    pub(crate) daemon: DaemonArgs,
 }
 
 pub(crate) async fn forget(Forget { member, daemon }: &Forget) -> anyhow::Result<ExitCode> {

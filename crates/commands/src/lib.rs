@@ -1,6 +1,6 @@
 //! The commands that talk to a daemon, such as `phalanx status`, `drain` and `apply`, and their client of the admin API.
 //!
-//! The program flattens [`Command`] into its command line. Each command turns its [`Connection`] options into a client,
+//! The program flattens [`OperatorCommand`] into its command line. Each command turns its [`Connection`] options into a client,
 //! sends requests, and prints the responses with the module `text`.
 //!
 //! Invariant: this crate knows a daemon only through the admin API.
@@ -31,35 +31,35 @@ mod wait_for_exit;
 
 pub use catalog::{format_of, resolve_document};
 pub use cluster_support::refusal_for_old_members;
-pub use connection::{Connection, Daemon};
+pub use connection::{Connection, DaemonArgs};
 
 /// The subcommands of `phalanx` that talk to a daemon.
 #[derive(Debug, clap::Subcommand)]
-pub enum Command {
+pub enum OperatorCommand {
     /// Show readiness, members, VIPs, unhealthy backends, overrides and the cluster's problems on one screen.
-    Status(Daemon),
+    Status(DaemonArgs),
     /// List what is wrong in the whole cluster, each problem with its cause and remedy.
     ///
     /// Exit status: 0 if there is no problem, 3 if there is one or a member could not be asked, 1 if the daemon did not
     /// respond.
-    Problems(Daemon),
+    Problems(DaemonArgs),
     /// List what has happened in the whole cluster, with a summary of each failover. The history survives restarts.
-    Events(on_call::Events),
+    Events(on_call::EventsArgs),
     /// Test the network and the hosts that the cluster depends on, from every member, without disturbing traffic.
     ///
     /// Exit status: 0 if all tests passed, 3 if one failed, 4 if none failed but something could not be tested, 1 if the
     /// daemon did not respond.
     Doctor(doctor::Doctor),
     /// List the cluster's members, as the daemon sees them.
-    Members(Daemon),
+    Members(DaemonArgs),
     /// List the services, their sources and their backends, as the daemon sees them.
-    Services(query::Services),
+    Services(query::ServicesArgs),
     /// List the connections of the whole cluster, each with its client, service, backend, state, owner and backup.
-    Connections(list_connections::Connections),
+    Connections(list_connections::ConnectionsArgs),
     /// List the clients or prefixes with the most connections in the whole cluster.
     Top(on_call::Top),
     /// Explain how a flow is handled: its row, owner, backup and backend, and the members that store its record.
-    Explain(query::Explain),
+    Explain(query::ExplainArgs),
     /// Create or update the services of a file on the whole cluster.
     ///
     /// Each service in the file replaces the applied service with the same VIP, protocol and port. Backends that the file
@@ -81,11 +81,11 @@ pub enum Command {
     #[command(after_long_help = catalog::EXIT_STATUS)]
     Rollback(catalog::Rollback),
     /// Stop reporting the changes that the other side of a partition has overwritten. No service changes.
-    Acknowledge(Daemon),
+    Acknowledge(DaemonArgs),
     /// Make the daemon reload its configuration file, and report the result.
     ///
     /// Exit status: 0 if the file was applied, 2 if it was refused and nothing changed, 1 if the daemon did not respond.
-    Reload(Daemon),
+    Reload(DaemonArgs),
     /// Drain a backend, a host in all services, or a member across the cluster, without breaking its connections.
     Drain(actions::Drain),
     /// Clear a runtime drain or weight override, so that the configured values apply again.
@@ -96,22 +96,22 @@ pub enum Command {
     ///
     /// Both ends of a TCP connection get a reset, and the client's next connection goes to the emptiest backend. The command
     /// shows the progress. The members continue if you interrupt it.
-    Rebalance(rebalance::Rebalance),
+    Rebalance(rebalance::RebalanceArgs),
     /// Drop the packets of a client or prefix across the cluster, also those of its open connections.
     ///
     /// `phalanx top` finds the prefix, and `phalanx status` lists the blocks. They survive restarts.
-    Block(block::Block),
+    Block(block::BlockArgs),
     /// Clear a block, given the same prefix and service.
-    Unblock(block::Clients),
+    Unblock(block::ClientArgs),
     /// Make the member hand over its connections, leave the cluster and exit.
     Leave(actions::Leave),
     /// Stop listing a member that has failed and will not return, which ends its problem and its alert.
     Forget(forget::Forget),
     /// Wait until the member is ready for traffic, for example between the steps of a rolling restart.
-    Wait(wait::Wait),
+    Wait(wait::WaitArgs),
 }
 
-impl Command {
+impl OperatorCommand {
     /// Runs the command, prints its output and errors, and returns its exit status.
     pub fn run(self) -> ExitCode {
         let prints_json = self.action_options().is_some_and(|daemon| daemon.json);
@@ -128,7 +128,7 @@ impl Command {
     }
 
     /// The common options of a command that changes something. `None` for a query.
-    fn action_options(&self) -> Option<&Daemon> {
+    fn action_options(&self) -> Option<&DaemonArgs> {
         use catalog::{BackendCommand, ServiceCommand};
         Some(match self {
             Self::Apply(args) => &args.options.daemon,

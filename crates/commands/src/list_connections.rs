@@ -6,7 +6,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use phalanx_admin::{ConnectionQuery, ConnectionState};
 
-use crate::Daemon;
+use crate::DaemonArgs;
 use crate::client::Request;
 use crate::query::show_response;
 use crate::{names, text};
@@ -16,7 +16,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The arguments of `phalanx connections`.
 #[derive(Debug, clap::Args)]
-pub struct Connections {
+pub struct ConnectionsArgs {
     /// List only the connections of this service.
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
@@ -39,10 +39,10 @@ pub struct Connections {
     #[arg(long, value_name = "N", default_value_t = ConnectionQuery::DEFAULT_LIMIT, value_parser = ConnectionQuery::parse_limit)]
     limit: u32,
     #[command(flatten)]
-    daemon: Daemon,
+    daemon: DaemonArgs,
 }
 
-pub(crate) async fn connections(args: &Connections) -> anyhow::Result<ExitCode> {
+pub(crate) async fn connections(args: &ConnectionsArgs) -> anyhow::Result<ExitCode> {
     let states: Vec<&str> = args.state.iter().map(|state| state.as_str()).collect();
     let client = args.daemon.connection.for_query()?;
     let backend = match &args.backend {

@@ -9,14 +9,14 @@ use crate::client::Request;
 use crate::drain_wait::millis;
 use crate::list_connections::TIMEOUT;
 use crate::query::show_response;
-use crate::{Daemon, text};
+use crate::{DaemonArgs, text};
 
 /// The exit status of `phalanx problems` if there is a problem, or a member could not be asked.
 const EXIT_PROBLEMS: u8 = 3;
 
 /// The arguments of `phalanx events`.
 #[derive(Debug, clap::Args)]
-pub struct Events {
+pub struct EventsArgs {
     /// List only the events of this last period, such as 12h, or since this UTC time, such as "2030-01-31 22:00:00".
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     since: Option<SystemTime>,
@@ -34,7 +34,7 @@ pub struct Events {
     #[arg(long, value_name = "N", default_value_t = EventQuery::DEFAULT_LIMIT, value_parser = EventQuery::parse_limit)]
     limit: u32,
     #[command(flatten)]
-    daemon: Daemon,
+    daemon: DaemonArgs,
 }
 
 /// The arguments of `phalanx top`.
@@ -53,7 +53,7 @@ pub struct Top {
     #[arg(long, value_name = "N", default_value_t = TopQuery::default().limit, value_parser = clap::value_parser!(u32).range(1..=i64::from(TopQuery::MAX_LIMIT)))]
     limit: u32,
     #[command(flatten)]
-    daemon: Daemon,
+    daemon: DaemonArgs,
 }
 
 fn parse_time(text: &str) -> Result<SystemTime, String> {
@@ -63,7 +63,7 @@ fn parse_time(text: &str) -> Result<SystemTime, String> {
     time.ok_or_else(|| "expected a period like 12h, or a UTC time like \"2030-01-31 22:00:00\"".to_owned())
 }
 
-pub(crate) async fn problems(daemon: &Daemon) -> anyhow::Result<ExitCode> {
+pub(crate) async fn problems(daemon: &DaemonArgs) -> anyhow::Result<ExitCode> {
     let (printed, list): (_, ClusterProblems) =
         show_response(daemon, Request::get("/v1/problems?wait=true"), text::problems).await?;
     let is_well = list.problems.is_empty() && list.missing.is_empty();
@@ -71,7 +71,7 @@ pub(crate) async fn problems(daemon: &Daemon) -> anyhow::Result<ExitCode> {
 }
 
 pub(crate) async fn events(
-    Events { since, until, kind, service, limit, daemon }: &Events,
+    EventsArgs { since, until, kind, service, limit, daemon }: &EventsArgs,
 ) -> anyhow::Result<ExitCode> {
     let kinds: Vec<&str> = kind.iter().map(|kind| kind.as_str()).collect();
     anyhow::ensure!(

@@ -7,7 +7,7 @@ use phalanx_admin::MemberNames;
 use phalanx_config::{parse_socket, shown};
 use serde::de::DeserializeOwned;
 
-use crate::Daemon;
+use crate::DaemonArgs;
 use crate::client::{Client, Request};
 use crate::output::{print, print_json};
 use crate::{names, text};
@@ -16,7 +16,7 @@ pub(crate) const SERVICES: &str = "/v1/services?wait=true";
 
 /// The arguments of `phalanx services`.
 #[derive(Debug, clap::Args)]
-pub struct Services {
+pub struct ServicesArgs {
     /// Show only the service with this name, or each site's NAME-SITE.
     #[arg(value_name = "NAME")]
     name: Option<String>,
@@ -27,12 +27,12 @@ pub struct Services {
     #[arg(long, conflicts_with = "rate")]
     stats: bool,
     #[command(flatten)]
-    daemon: Daemon,
+    daemon: DaemonArgs,
 }
 
 /// The arguments of `phalanx explain`.
 #[derive(Debug, clap::Args)]
-pub struct Explain {
+pub struct ExplainArgs {
     /// The client's address and port, or with source NAT those that the backend sees.
     #[arg(value_name = "SRC", value_parser = endpoint)]
     source: SocketAddr,
@@ -43,7 +43,7 @@ pub struct Explain {
     #[arg(long, default_value = "tcp", value_parser = ["tcp", "udp"])]
     protocol: String,
     #[command(flatten)]
-    daemon: Daemon,
+    daemon: DaemonArgs,
 }
 
 /// Parses an address with a port, including the forms that appear in server logs.
@@ -53,15 +53,17 @@ pub(crate) fn endpoint(text: &str) -> Result<SocketAddr, String> {
     })
 }
 
-pub(crate) async fn status(daemon: &Daemon) -> anyhow::Result<ExitCode> {
+pub(crate) async fn status(daemon: &DaemonArgs) -> anyhow::Result<ExitCode> {
     show(daemon, "/v1/status?wait=true", |answer, _| text::status(answer)).await
 }
 
-pub(crate) async fn members(daemon: &Daemon) -> anyhow::Result<ExitCode> {
+pub(crate) async fn members(daemon: &DaemonArgs) -> anyhow::Result<ExitCode> {
     show(daemon, "/v1/members", |answer, _| text::members(answer)).await
 }
 
-pub(crate) async fn services(Services { name, rate, stats, daemon }: &Services) -> anyhow::Result<ExitCode> {
+pub(crate) async fn services(
+    ServicesArgs { name, rate, stats, daemon }: &ServicesArgs,
+) -> anyhow::Result<ExitCode> {
     let table: fn(&phalanx_admin::Services, &MemberNames) -> String = match () {
         () if *rate => |answer, _| text::rates(answer),
         () if *stats => |answer, _| text::stats(answer),
@@ -88,15 +90,15 @@ pub(crate) async fn services(Services { name, rate, stats, daemon }: &Services) 
     }
 }
 
-pub(crate) async fn explain(args: &Explain) -> anyhow::Result<ExitCode> {
-    let Explain { source, destination, protocol, daemon } = args;
+pub(crate) async fn explain(args: &ExplainArgs) -> anyhow::Result<ExitCode> {
+    let ExplainArgs { source, destination, protocol, daemon } = args;
     show(daemon, &format!("/v1/explain?src={source}&dst={destination}&protocol={protocol}"), text::explain)
         .await
 }
 
 /// GETs `target`, and prints the response as JSON or formatted by `table`.
 async fn show<T: DeserializeOwned>(
-    daemon: &Daemon,
+    daemon: &DaemonArgs,
     target: &str,
     table: fn(&T, &MemberNames) -> String,
 ) -> anyhow::Result<ExitCode> {
@@ -106,7 +108,7 @@ async fn show<T: DeserializeOwned>(
 /// Sends a request that only reads, and prints the response as JSON or formatted by `table`. Returns the exit status of
 /// printing, and the response.
 pub(crate) async fn show_response<T: DeserializeOwned>(
-    daemon: &Daemon,
+    daemon: &DaemonArgs,
     request: Request,
     table: impl Fn(&T, &MemberNames) -> String,
 ) -> anyhow::Result<(ExitCode, T)> {

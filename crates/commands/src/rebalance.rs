@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use hyper::Method;
 use phalanx_admin::{Done, RebalanceOrder};
 
-use crate::Daemon;
+use crate::DaemonArgs;
 use crate::actions::{author, print_result};
 use crate::client::{Client, Request};
 use crate::output::{print, print_error};
@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The arguments of `phalanx rebalance`.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Rebalance {
+pub struct RebalanceArgs {
     /// The service's name.
     service: String,
     /// End or move at most this many connections per second in the whole cluster.
@@ -35,11 +35,11 @@ pub struct Rebalance {
     #[arg(long, conflicts_with_all = ["stop", "rate"])]
     release_pins: bool,
     #[command(flatten)]
-    pub(crate) daemon: Daemon,
+    pub(crate) daemon: DaemonArgs,
 }
 
-pub(crate) async fn rebalance(args: Rebalance) -> anyhow::Result<ExitCode> {
-    let Rebalance { service, rate, dry_run, stop, release_pins, daemon } = args;
+pub(crate) async fn rebalance(args: RebalanceArgs) -> anyhow::Result<ExitCode> {
+    let RebalanceArgs { service, rate, dry_run, stop, release_pins, daemon } = args;
     let client = daemon.connection.for_action()?;
     let order = RebalanceOrder {
         service,

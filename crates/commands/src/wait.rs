@@ -23,7 +23,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The arguments of `phalanx wait`.
 #[derive(Debug, clap::Args)]
-pub struct Wait {
+pub struct WaitArgs {
     /// Also wait until the member is safe to lose.
     #[arg(long)]
     safe: bool,
@@ -46,7 +46,7 @@ pub struct Wait {
 }
 
 /// Polls the member until it has the requested state. Progress goes to stderr.
-pub(crate) async fn wait(args: &Wait) -> anyhow::Result<ExitCode> {
+pub(crate) async fn wait(args: &WaitArgs) -> anyhow::Result<ExitCode> {
     let client = args.connection.for_query()?;
     let goal = match (args.replicated, args.safe) {
         (true, _) => "active and replicated",

@@ -14,7 +14,7 @@ use phalanx_replication::{
 };
 
 use crate::partition_guard::Traffic;
-use crate::planned_change::{Action, Input, Phase};
+use crate::planned_change::{Phase, PhaseAction, PhaseInput};
 use crate::planner::{Destinations, FailedBackends, Planner, REMAPPED, Service, TableChange};
 
 mod anti_entropy;
@@ -596,7 +596,7 @@ impl Control {
             self.replay_unprotected(now);
         }
         self.report_seen_if_due(now);
-        (self.change, _) = self.change.after(now, Input::Pending(view.pending));
+        (self.change, _) = self.change.after(now, PhaseInput::Pending(view.pending));
         self.drain_replicator_events(now);
         self.report_if_due(now);
     }
@@ -985,16 +985,17 @@ impl Control {
         let is_all_beyond_cut = is_caught_up
             && !self.offers.is_waiting()
             && self.replicator.transfers().all(|transfer| is_beyond_cut(transfer.to));
-        let progress = Input::Progress { done: !self.transferring && is_caught_up, acked, is_all_beyond_cut };
+        let progress =
+            PhaseInput::Progress { done: !self.transferring && is_caught_up, acked, is_all_beyond_cut };
         let (phase, action) = self.change.after(now, progress);
         self.change = phase;
         match action {
-            Action::Nothing => {}
-            Action::Report(name) => {
+            PhaseAction::Nothing => {}
+            PhaseAction::Report(name) => {
                 self.planner.rows.pending_is_sent();
                 self.events.push_back(Event::ReadyFor(name));
             }
-            Action::ReportStuck(name) => {
+            PhaseAction::ReportStuck(name) => {
                 let stuck = self.replicator.transfers().map(|transfer| transfer.to).collect();
                 self.events.push_back(Event::StuckFor(name, stuck));
             }

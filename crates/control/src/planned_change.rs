@@ -48,7 +48,7 @@ pub enum Phase {
 
 /// An input to [`Phase::after`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Input {
+pub enum PhaseInput {
     /// The digest of the pending membership view, or `None` if no change is planned.
     Pending(Option<Digest>),
     /// The periodic report on the transfers.
@@ -64,7 +64,7 @@ pub enum Input {
 
 /// The action that a phase transition requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum PhaseAction {
     /// No action.
     Nothing,
     /// Report that we are ready for this pending membership view.
@@ -75,30 +75,32 @@ pub enum Action {
 
 impl Phase {
     /// Returns the next phase and the required action. All phase transitions are in this function.
-    pub fn after(self, now: Instant, input: Input) -> (Self, Action) {
+    pub fn after(self, now: Instant, input: PhaseInput) -> (Self, PhaseAction) {
         match (self, input) {
-            (Self::Sending { name, .. } | Self::Reported { name }, Input::Pending(Some(same)))
+            (Self::Sending { name, .. } | Self::Reported { name }, PhaseInput::Pending(Some(same)))
                 if name == same =>
             {
-                (self, Action::Nothing)
+                (self, PhaseAction::Nothing)
             }
-            (_, Input::Pending(Some(name))) => {
-                (Self::Sending { name, acked: 0, since: now }, Action::Nothing)
+            (_, PhaseInput::Pending(Some(name))) => {
+                (Self::Sending { name, acked: 0, since: now }, PhaseAction::Nothing)
             }
-            (_, Input::Pending(None)) => (Self::Idle, Action::Nothing),
-            (Self::Sending { name, .. }, Input::Progress { done: true, .. }) => {
-                (Self::Reported { name }, Action::Report(name))
+            (_, PhaseInput::Pending(None)) => (Self::Idle, PhaseAction::Nothing),
+            (Self::Sending { name, .. }, PhaseInput::Progress { done: true, .. }) => {
+                (Self::Reported { name }, PhaseAction::Report(name))
             }
-            (Self::Sending { name, acked, .. }, Input::Progress { acked: more, .. }) if more != acked => {
-                (Self::Sending { name, acked: more, since: now }, Action::Nothing)
+            (Self::Sending { name, acked, .. }, PhaseInput::Progress { acked: more, .. })
+                if more != acked =>
+            {
+                (Self::Sending { name, acked: more, since: now }, PhaseAction::Nothing)
             }
-            (Self::Sending { name, since, .. }, Input::Progress { is_all_beyond_cut, .. })
+            (Self::Sending { name, since, .. }, PhaseInput::Progress { is_all_beyond_cut, .. })
                 if now >= since + if is_all_beyond_cut { CUT_OFF_AFTER } else { STUCK_AFTER } =>
             {
-                (Self::Reported { name }, Action::ReportStuck(name))
+                (Self::Reported { name }, PhaseAction::ReportStuck(name))
             }
-            (Self::Idle | Self::Sending { .. } | Self::Reported { .. }, Input::Progress { .. }) => {
-                (self, Action::Nothing)
+            (Self::Idle | Self::Sending { .. } | Self::Reported { .. }, PhaseInput::Progress { .. }) => {
+                (self, PhaseAction::Nothing)
             }
         }
     }
@@ -120,11 +122,11 @@ mod tests {
         let reported = |name| Phase::Reported { name };
         let fresh = sending(one, 5, now);
         let old = sending(one, 5, now - STUCK_AFTER);
-        let pending = Input::Pending;
-        let progress = |done, acked| Input::Progress { done, acked, is_all_beyond_cut: false };
-        let cut_off = Input::Progress { done: false, acked: 5, is_all_beyond_cut: true };
+        let pending = PhaseInput::Pending;
+        let progress = |done, acked| PhaseInput::Progress { done, acked, is_all_beyond_cut: false };
+        let cut_off = PhaseInput::Progress { done: false, acked: 5, is_all_beyond_cut: true };
         let waiting = sending(one, 5, now - CUT_OFF_AFTER);
-        let nothing = Action::Nothing;
+        let nothing = PhaseAction::Nothing;
         let table = [
             (Phase::Idle, pending(None), Phase::Idle, nothing),
             (Phase::Idle, pending(Some(one)), sending(one, 0, now), nothing),
@@ -133,15 +135,15 @@ mod tests {
             (fresh, pending(None), Phase::Idle, nothing),
             (fresh, pending(Some(one)), fresh, nothing),
             (fresh, pending(Some(two)), sending(two, 0, now), nothing),
-            (fresh, progress(true, 5), reported(one), Action::Report(one)),
+            (fresh, progress(true, 5), reported(one), PhaseAction::Report(one)),
             (fresh, progress(false, 6), sending(one, 6, now), nothing),
             (fresh, progress(false, 5), fresh, nothing),
             (fresh, cut_off, fresh, nothing),
             (waiting, progress(false, 5), waiting, nothing),
-            (waiting, cut_off, reported(one), Action::ReportStuck(one)),
+            (waiting, cut_off, reported(one), PhaseAction::ReportStuck(one)),
             (old, progress(false, 6), sending(one, 6, now), nothing),
-            (old, progress(false, 5), reported(one), Action::ReportStuck(one)),
-            (old, progress(true, 5), reported(one), Action::Report(one)),
+            (old, progress(false, 5), reported(one), PhaseAction::ReportStuck(one)),
+            (old, progress(true, 5), reported(one), PhaseAction::Report(one)),
             (reported(one), pending(None), Phase::Idle, nothing),
             (reported(one), pending(Some(one)), reported(one), nothing),
             (reported(one), pending(Some(two)), sending(two, 0, now), nothing),

@@ -35,7 +35,7 @@ pub type Loads = BTreeMap<BackendKey, Load>;
 /// The numbers of flows that one member evicts.
 pub type Quotas = BTreeMap<BackendKey, u64>;
 
-/// One usable backend in a [`Plan`].
+/// One usable backend in a [`EvictionPlan`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlannedBackend {
     /// The backend.
@@ -50,7 +50,7 @@ pub struct PlannedBackend {
 
 /// The flows to evict.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Plan {
+pub struct EvictionPlan {
     /// The flows that it considers.
     pub victims: Victims,
     /// The usable backends, in the order of `weights`.
@@ -59,7 +59,7 @@ pub struct Plan {
     pub quotas: Vec<Quotas>,
 }
 
-impl Plan {
+impl EvictionPlan {
     /// Plans a rebalance among the backends in `weights`. Flows on other backends are a drain's business.
     pub fn new(victims: Victims, weights: &[(BackendKey, u32)], members: &[Loads]) -> Self {
         let load = |member: &Loads, backend: &BackendKey| member.get(backend).copied().unwrap_or_default();
@@ -183,14 +183,14 @@ mod tests {
     }
 
     /// Plans with these active flows of each member. A quarter of them is misplaced.
-    fn plan(victims: Victims, weights: &[u32], members: &[&[u64]]) -> Plan {
+    fn plan(victims: Victims, weights: &[u32], members: &[&[u64]]) -> EvictionPlan {
         let weights: Vec<_> =
             weights.iter().enumerate().map(|(number, weight)| (key(number), *weight)).collect();
         let load =
             |(number, active): (usize, &u64)| (key(number), Load { active: *active, misplaced: active / 4 });
         let members: Vec<Loads> =
             members.iter().map(|own| own.iter().enumerate().map(load).collect()).collect();
-        Plan::new(victims, &weights, &members)
+        EvictionPlan::new(victims, &weights, &members)
     }
 
     #[test]

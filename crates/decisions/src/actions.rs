@@ -56,7 +56,7 @@ impl Target<'_> {
 }
 
 /// The state against which an action is validated.
-pub struct Actions<'a> {
+pub struct ActionContext<'a> {
     /// This member.
     pub local: MemberId,
     /// The members that share its rows.
@@ -83,7 +83,7 @@ pub struct Actions<'a> {
     pub now: Instant,
 }
 
-impl Actions<'_> {
+impl ActionContext<'_> {
     /// Returns the overrides for `phalanx drain`, and its result. `vips` lists who advertises each VIP, which only a
     /// site's drain needs.
     pub fn prepare_drain(

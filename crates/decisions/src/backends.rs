@@ -28,17 +28,17 @@ mod votes;
 mod writers;
 
 pub use checks::{
-    BackendCheck, CheckPlan, Checked, Checks, Health, HealthChange, HealthStatusHandle, Outcome, OwnAddress,
-    Report, Subscriber, Symptom, silent_vip_causes,
+    BackendCheck, CheckPlan, CheckResult, Checked, Checks, Health, HealthChange, HealthStatusHandle,
+    OwnAddress, ReportedHealth, Subscriber, Symptom, silent_vip_causes,
 };
 pub use doubt::LONG_PAUSE;
 pub use drains::provisional::{needs_every_choice, route};
-pub use inputs::{Context, LostMember, Paths, Peers, Services};
+pub use inputs::{Context, LostMember, MemberServices, Paths, PeerViews};
 pub use selection::{
     Fallback, HealthTable, Selection, Usable, expected_failures, expects_vacancy, prefers_site,
 };
 pub use server_state::ServerState;
-pub use verdicts::{Finding, Output, Verdicts};
+pub use verdicts::{FailoverProblem, Output, Verdicts};
 pub use votes::{ServiceBackend, Vote};
 
 #[cfg(test)]

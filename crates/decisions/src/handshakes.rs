@@ -11,7 +11,7 @@ mod ledger;
 pub mod unserved_clients;
 mod watcher;
 
-pub use diagnosis::{Evidence, Verdict, judge, judge_share, working_backends};
+pub use diagnosis::{Diagnosis, Evidence, judge, judge_share, working_backends};
 pub use ledger::{Ledger, Tally};
 pub use watcher::{Failure, PATIENCE, Watcher, is_opening};
 

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use phalanx_linux::{Address, Hop, Link, Lookup, Mac, Netlink, RouteKind};
+use phalanx_linux::{Address, Link, Lookup, Mac, Netlink, ResolvedRoute, RouteKind};
 
 /// The kernel's routes and neighbours, and a snapshot of its interfaces.
 pub(crate) struct Routes {
@@ -18,12 +18,12 @@ impl Routes {
     }
 
     /// Returns the route to another host.
-    pub(crate) fn hop(&mut self, to: IpAddr) -> Option<Hop> {
+    pub(crate) fn hop(&mut self, to: IpAddr) -> Option<ResolvedRoute> {
         self.netlink.lookup(&Lookup::to(to)).ok().filter(|hop| hop.kind == RouteKind::Unicast)
     }
 
     /// Returns the route to a VIP through a router. A lookup for an interface passes over this host's own routes to it.
-    pub(crate) fn router_to(&mut self, vip: IpAddr, interfaces: &[String]) -> Option<Hop> {
+    pub(crate) fn router_to(&mut self, vip: IpAddr, interfaces: &[String]) -> Option<ResolvedRoute> {
         let listed = self.links.iter().filter(|link| interfaces.contains(&link.name)).map(|link| link.index);
         [0].into_iter().chain(listed).find_map(|index| {
             let hop = self.netlink.lookup(&Lookup { index, ..Lookup::to(vip) }).ok()?;
@@ -39,7 +39,7 @@ impl Routes {
     }
 
     /// Returns the MAC address of a hop's router, or of `to` if it is on-link.
-    pub(crate) fn next_mac(&mut self, hop: &Hop, to: IpAddr) -> Option<Mac> {
+    pub(crate) fn next_mac(&mut self, hop: &ResolvedRoute, to: IpAddr) -> Option<Mac> {
         self.netlink.neighbour(hop.index, hop.gateway.unwrap_or(to)).ok()??.usable_mac()
     }
 

@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use phalanx_flow::BackendId;
 use phalanx_flow::key::{address, mapped, octets, unmapped};
 use phalanx_forwarder::engine::CompiledPlan;
-use phalanx_forwarder::{PlanService, Route, Totals, Traffic};
+use phalanx_forwarder::{PlanService, Totals, Traffic, TrafficKey};
 
 use crate::abi::ServiceKey;
 use crate::backend_stats::{BackendStats, MAX_PAIRS, NO_ROW, Pair, REPLIES, RowStarts, bucket_of};
@@ -91,7 +91,7 @@ impl ServiceId {
         if index == REPLIES {
             totals.add_replies(phalanx_forwarder::ServiceKey { address, port, protocol }, traffic);
         } else if let Some(&backend) = backends.get(index as usize) {
-            totals.add(Route { address, port, protocol, backend }, traffic);
+            totals.add(TrafficKey { address, port, protocol, backend }, traffic);
         }
     }
 

@@ -57,7 +57,7 @@ pub use plan::{
 };
 pub use service_key::ServiceKey;
 pub use service_lookup::ServiceLookup;
-pub use traffic::{Route, Totals, Traffic, TwoWayTraffic};
+pub use traffic::{Totals, Traffic, TrafficKey, TwoWayTraffic};
 pub use wake_up::{Sleeper, WakeOn};
 
 /// After a longer pause, other members may have taken over. The member then marks its records as stale and discards

@@ -68,7 +68,7 @@ impl Sub for Traffic {
 
 /// A service and one of its backends: the key of the traffic totals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Route {
+pub struct TrafficKey {
     /// The service's VIP.
     pub address: IpAddr,
     /// The service's port.
@@ -79,7 +79,7 @@ pub struct Route {
     pub backend: BackendId,
 }
 
-impl Route {
+impl TrafficKey {
     /// The pair's service.
     pub const fn service(&self) -> ServiceKey {
         ServiceKey { address: self.address, port: self.port, protocol: self.protocol }
@@ -112,15 +112,15 @@ const FEW_TOTALS: usize = 512;
 /// The traffic since the start: of each service and backend, of each service, and of all together.
 #[derive(Clone, Debug, Default)]
 pub struct Totals {
-    routes: HashMap<Route, Traffic>,
-    choices: HashMap<Route, u64>,
+    routes: HashMap<TrafficKey, Traffic>,
+    choices: HashMap<TrafficKey, u64>,
     services: HashMap<ServiceKey, TwoWayTraffic>,
     all: TwoWayTraffic,
 }
 
 impl Totals {
     /// Adds traffic to a backend.
-    pub fn add(&mut self, route: Route, requests: Traffic) {
+    pub fn add(&mut self, route: TrafficKey, requests: Traffic) {
         if requests != Traffic::default() {
             self.add_to_route(route, requests);
             self.add_to_service(route.service(), TwoWayTraffic { requests, ..TwoWayTraffic::default() });
@@ -135,7 +135,7 @@ impl Totals {
     }
 
     /// Adds to the [choices](Self::choices) of a backend.
-    pub fn add_choices(&mut self, route: Route, count: u64) {
+    pub fn add_choices(&mut self, route: TrafficKey, count: u64) {
         if self.choices.len() < MAX_ROUTES || self.choices.contains_key(&route) {
             *self.choices.entry(route).or_default() += count;
         }
@@ -163,7 +163,7 @@ impl Totals {
         }
         let services: HashSet<ServiceKey> = plan.plan.services.iter().map(|service| service.key()).collect();
         self.services.retain(|service, _| services.contains(service));
-        let is_planned = |route: &Route| {
+        let is_planned = |route: &TrafficKey| {
             services.contains(&route.service()) && plan.backend_index(&route.backend).is_some()
         };
         self.routes.retain(|route, _| is_planned(route));
@@ -186,22 +186,22 @@ impl Totals {
     }
 
     /// The total of one pair.
-    pub fn get(&self, route: &Route) -> Traffic {
+    pub fn get(&self, route: &TrafficKey) -> Traffic {
         self.routes.get(route).copied().unwrap_or_default()
     }
 
     /// How often this member has chosen the backend for a flow that it reported at once. A SYN that carries its record on
     /// (rule 6) is a connection only in the other holder's traffic. The count is complete if the service has `replicate_syn`.
-    pub fn choices(&self, route: &Route) -> u64 {
+    pub fn choices(&self, route: &TrafficKey) -> u64 {
         self.choices.get(route).copied().unwrap_or_default()
     }
 
     /// All pairs that have had traffic, in no particular order.
-    pub fn iter(&self) -> impl Iterator<Item = (&Route, &Traffic)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&TrafficKey, &Traffic)> {
         self.routes.iter()
     }
 
-    fn add_to_route(&mut self, route: Route, traffic: Traffic) {
+    fn add_to_route(&mut self, route: TrafficKey, traffic: Traffic) {
         if self.routes.len() < MAX_ROUTES || self.routes.contains_key(&route) {
             *self.routes.entry(route).or_default() += traffic;
         }

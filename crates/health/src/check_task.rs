@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use phalanx_config::{CheckKey, CheckTarget, DnsQuery, HealthKind, Protocol};
-use phalanx_decisions::backends::{Checked, HealthChange, Outcome, Subscriber, Symptom};
+use phalanx_decisions::backends::{CheckResult, Checked, HealthChange, Subscriber, Symptom};
 use phalanx_forwarder::SendError;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
@@ -134,12 +134,12 @@ impl<N: Network> Task<N> {
             let Some((result, symptom)) = checked else { continue };
             next_hop_waits.by_ref().for_each(drop);
             let outcome = match &result {
-                Ok(()) => Outcome::Passed,
-                Err(failure) if failure.is_denial() => Outcome::Denied,
-                Err(failure) if failure.is_negative_reply() => Outcome::Rejected,
-                Err(CheckFailure::Local(_)) => Outcome::NotRun,
-                Err(_) if lacked_route || lacks_route() => Outcome::NotRun,
-                Err(_) => Outcome::Silent,
+                Ok(()) => CheckResult::Passed,
+                Err(failure) if failure.is_denial() => CheckResult::Denied,
+                Err(failure) if failure.is_negative_reply() => CheckResult::Rejected,
+                Err(CheckFailure::Local(_)) => CheckResult::NotRun,
+                Err(_) if lacked_route || lacks_route() => CheckResult::NotRun,
+                Err(_) => CheckResult::Silent,
             };
             if let Err(CheckFailure::Local(cause)) = &result
                 && lock(&self.subscribers.list).iter().any(|one| !one.is_own_server)
@@ -168,7 +168,7 @@ impl<N: Network> Task<N> {
             if result.is_ok() {
                 diagnosis = None;
             } else if symptom.is_some()
-                && outcome != Outcome::NotRun
+                && outcome != CheckResult::NotRun
                 && diagnosis.as_ref().is_none_or(|(at, _)| at.elapsed() >= DIAGNOSE_EVERY)
             {
                 let mut tasks = diagnosis.map(|(_, tasks)| tasks).unwrap_or_default();

@@ -21,7 +21,7 @@ use anyhow::Context as _;
 use phalanx_config::{BypassFirewall, Config};
 use phalanx_forwarder::{Forwarder, ServiceKey, ServiceSettings};
 use phalanx_linux::{
-    InputDetour, Monitor, Ports, RulesetMonitor, Waker, has_input_filter, has_legacy_input_filter,
+    AddressPorts, InputDetour, Monitor, RulesetMonitor, Waker, has_input_filter, has_legacy_input_filter,
     has_legacy_nat, has_nat,
 };
 use phalanx_status::{Code, Problems, Reporter, Severity, condition, lock};
@@ -89,7 +89,7 @@ struct State {
 
 #[derive(Default)]
 struct Published {
-    services: Vec<Ports>,
+    services: Vec<AddressPorts>,
     is_asking: bool,
     is_incomplete: bool,
 }
@@ -171,7 +171,7 @@ impl Firewall {
 
     /// The services that the firewall applies to, whether or not the host has one.
     pub fn services(&self) -> BTreeSet<ServiceKey> {
-        let key = |ports: &Ports| ServiceKey {
+        let key = |ports: &AddressPorts| ServiceKey {
             address: ports.address,
             port: *ports.range.start(),
             protocol: ports.protocol,
@@ -180,7 +180,7 @@ impl Firewall {
     }
 
     /// Returns true if the member asks the firewall about the service with these ports.
-    pub(crate) fn is_asked_about(&self, ports: &Ports) -> bool {
+    pub(crate) fn is_asked_about(&self, ports: &AddressPorts) -> bool {
         let published = lock(&self.0.published);
         published.is_asking && published.services.contains(ports)
     }

@@ -25,13 +25,13 @@ use anyhow::Context as _;
 use phalanx_config::Config;
 use phalanx_control::Destinations;
 use phalanx_forwarder::{BackendKey, Forwarder};
-use phalanx_linux::{Changes, Monitor, Netlink, Ports, Waker};
+use phalanx_linux::{AddressPorts, Monitor, Netlink, NetworkChanges, Waker};
 
 use self::client_subnets::ClientSubnets;
 pub use self::ecmp::{RouterStates, Routers};
 use self::local_backend::LocalBackend;
 pub use self::nat_host_check::nat_obstacles;
-pub use self::obstacle::{Obstacle, Role, Unreachable};
+pub use self::obstacle::{DestinationKind, Obstacle, Unreachable};
 pub use self::own_servers::OwnServers;
 pub use self::peer_bonds::PeerBonds;
 use self::resolver::Resolver;
@@ -63,7 +63,7 @@ pub struct NextHopDriver {
     resolved: Arc<Mutex<Destinations>>,
     published: Arc<Mutex<Published>>,
     lost_members: Arc<Mutex<Vec<IpAddr>>>,
-    served_ports: Arc<Mutex<Vec<Ports>>>,
+    served_ports: Arc<Mutex<Vec<AddressPorts>>>,
     stop: Arc<AtomicBool>,
     routers: Routers,
     own_servers: OwnServers,
@@ -120,7 +120,7 @@ impl NextHopDriver {
         let resolved = Arc::<Mutex<Destinations>>::default();
         let published = Arc::<Mutex<Published>>::default();
         let lost_members = Arc::<Mutex<Vec<IpAddr>>>::default();
-        let served_ports = Arc::<Mutex<Vec<Ports>>>::default();
+        let served_ports = Arc::<Mutex<Vec<AddressPorts>>>::default();
         let stop = Arc::<AtomicBool>::default();
         let monitor = Monitor::open().context("cannot subscribe to route and neighbour events")?;
         let waker = monitor.waker();
@@ -192,7 +192,7 @@ impl NextHopDriver {
     }
 
     /// Replaces the ports of the services that have a server on this host, which only members may reach.
-    pub fn set_served_ports(&self, ports: Vec<Ports>) {
+    pub fn set_served_ports(&self, ports: Vec<AddressPorts>) {
         let mut known = lock(&self.served_ports);
         if *known != ports {
             *known = ports;
@@ -279,7 +279,7 @@ struct Task {
     resolved: Arc<Mutex<Destinations>>,
     published: Arc<Mutex<Published>>,
     lost_members: Arc<Mutex<Vec<IpAddr>>>,
-    served_ports: Arc<Mutex<Vec<Ports>>>,
+    served_ports: Arc<Mutex<Vec<AddressPorts>>>,
     stop: Arc<AtomicBool>,
 }
 
@@ -393,11 +393,11 @@ impl Task {
         (*wanted != *known).then(|| wanted.clone())
     }
 
-    fn wait(&mut self, timeout: Duration) -> Changes {
+    fn wait(&mut self, timeout: Duration) -> NetworkChanges {
         self.monitor.wait(timeout).unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read route and neighbour events");
             std::thread::sleep(TICK);
-            Changes { routes: true, ..Changes::default() }
+            NetworkChanges { routes: true, ..NetworkChanges::default() }
         })
     }
 }

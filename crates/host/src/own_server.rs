@@ -75,7 +75,7 @@ impl Needs {
 }
 
 /// Owns the setup. Dropping it undoes the setup, except for the VIPs on which the server still has connections.
-pub struct OwnServer {
+pub struct OwnServerSetup {
     state: Arc<Mutex<State>>,
     needs: Needs,
     has_thread: bool,
@@ -104,7 +104,7 @@ struct State {
     obstacles: BTreeMap<IpAddr, String>,
 }
 
-impl OwnServer {
+impl OwnServerSetup {
     /// Changes nothing until [`Self::set_needs`].
     pub fn new(config: &Config, problems: &Problems) -> anyhow::Result<Self> {
         let state = State {
@@ -157,7 +157,7 @@ impl OwnServer {
     }
 }
 
-impl Drop for OwnServer {
+impl Drop for OwnServerSetup {
     fn drop(&mut self) {
         if self.needs.is_empty() {
             return;
@@ -202,7 +202,7 @@ fn tag(config: &Config) -> u32 {
     0x5058_0000 | u32::from(config.cluster.handoff_port)
 }
 
-/// Relays the host's own packets and repairs the setup, until the [`OwnServer`] is dropped.
+/// Relays the host's own packets and repairs the setup, until the [`OwnServerSetup`] is dropped.
 fn run(state: &Weak<Mutex<State>>) {
     let mut repair_at = Instant::now() + REPAIR_EVERY;
     while let Some(shared) = state.upgrade() {

@@ -11,9 +11,9 @@ use phalanx_config::{
 };
 
 use crate::definition::{self, duration};
-use crate::ipvs::{Check, Director, Frontend, Method, Ports, RealServer, VirtualServer};
+use crate::ipvs::{Check, Director, Frontend, IpvsPorts, Method, RealServer, VirtualServer};
 use crate::limits::{self, MAX_CHECK_BYTES, MAX_ENTRIES, MAX_SERVICES};
-use crate::notes::{At, Location, Notes, Obstacle, Refusal};
+use crate::notes::{At, ImportError, Location, Notes, Obstacle};
 use crate::service::{Backend, Service};
 use crate::{Options, gateway};
 
@@ -21,7 +21,7 @@ pub(crate) fn services(
     director: &Director,
     options: &Options,
     notes: &mut Notes,
-) -> Result<Vec<Service>, Refusal> {
+) -> Result<Vec<Service>, ImportError> {
     let (mut services, mut entries, mut check_bytes) = (Vec::new(), 0, 0);
     let mut sockets = HashMap::new();
     let mut nat_backends = HashMap::new();
@@ -122,7 +122,7 @@ pub(crate) fn remove_catch_alls(
 ) {
     let imported: HashSet<_> =
         services.iter().map(|one| (one.settings.address, one.protocol(), one.ports)).collect();
-    let mut missing: HashMap<_, Vec<Ports>> = HashMap::new();
+    let mut missing: HashMap<_, Vec<IpvsPorts>> = HashMap::new();
     for server in &director.virtual_servers {
         for At { value: (address, ports), .. } in frontends(server, options, &mut Notes::default()) {
             if !imported.contains(&(address, server.protocol, ports)) {
@@ -131,11 +131,11 @@ pub(crate) fn remove_catch_alls(
         }
     }
     services.retain(|service| {
-        let is_covered = |ports: &&Ports| match **ports {
-            Ports::One(first) | Ports::Range(first, _) => {
+        let is_covered = |ports: &&IpvsPorts| match **ports {
+            IpvsPorts::One(first) | IpvsPorts::Range(first, _) => {
                 service.ports.single().is_none() && service.ports.contains(first)
             }
-            Ports::All => false,
+            IpvsPorts::All => false,
         };
         let of_vip = missing.get(&(service.settings.address, service.protocol()));
         let covered = of_vip.and_then(|all| all.iter().find(is_covered));
@@ -160,13 +160,13 @@ pub(crate) fn expected(director: &Director, options: &Options) -> usize {
 }
 
 /// Returns the VIPs and ports of a virtual server.
-fn frontends(server: &VirtualServer, options: &Options, notes: &mut Notes) -> Vec<At<(IpAddr, Ports)>> {
+fn frontends(server: &VirtualServer, options: &Options, notes: &mut Notes) -> Vec<At<(IpAddr, IpvsPorts)>> {
     let mut out = Vec::new();
     for At { value, location } in &server.frontends {
         let at = |address, ports| At { value: (address, ports), location: location.clone() };
         match *value {
-            Frontend::Socket(address, 0) => out.push(at(address, Ports::All)),
-            Frontend::Socket(address, port) => out.push(at(address, Ports::One(port))),
+            Frontend::Socket(address, 0) => out.push(at(address, IpvsPorts::All)),
+            Frontend::Socket(address, port) => out.push(at(address, IpvsPorts::One(port))),
             Frontend::Mark(mark) => {
                 let before = out.len();
                 let marked = options.marks.iter().filter(|marked| marked.mark == mark);
@@ -197,7 +197,7 @@ fn service(
     server: &VirtualServer,
     location: Location,
     address: IpAddr,
-    ports: Ports,
+    ports: IpvsPorts,
     has_takeover: bool,
     notes: &mut Notes,
 ) -> Service {

@@ -9,14 +9,18 @@ use phalanx_config::{
     ServicePorts, StatusList, StatusRange,
 };
 
-use crate::ipvs::Ports;
+use crate::ipvs::IpvsPorts;
 
 /// The note for a service with one regular backend and spares.
 pub(crate) const ONE_WRITER: &str = "a single server with spares may be a database, so a change of the server in use resets \
     the connections of the others: set on_move = \"keep\" if two servers may have connections";
 
 /// Returns `template` for these packets. Its name is unique, because it consists of the protocol, the VIP and the ports.
-pub(crate) fn for_ports(protocol: Protocol, ports: Ports, template: ServiceDefinition) -> ServiceDefinition {
+pub(crate) fn for_ports(
+    protocol: Protocol,
+    ports: IpvsPorts,
+    template: ServiceDefinition,
+) -> ServiceDefinition {
     ServiceDefinition {
         name: Some(format!("{}-{}-{ports}", protocol.as_str(), template.address).replace(':', "_")),
         port: ports.single().map_or_else(|| ServicePorts::Several(ports.to_string()), ServicePorts::One),

@@ -6,7 +6,7 @@ use std::net::{IpAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 
 use crate::lookup;
-use crate::notes::{Location, Refusal};
+use crate::notes::{ImportError, Location};
 
 /// The size of the largest input, in bytes. It is the limit of a configuration file.
 pub const MAX_BYTES: usize = 16_000_000;
@@ -111,7 +111,7 @@ pub fn configuration_files(directory: &Path) -> Vec<PathBuf> {
 }
 
 /// Returns a file's text, with LF line endings and without colour codes. Bytes that are not UTF-8, as in the comments of old files, become U+FFFD.
-pub(crate) fn decode(bytes: &[u8], file: &Location) -> Result<String, Refusal> {
+pub(crate) fn decode(bytes: &[u8], file: &Location) -> Result<String, ImportError> {
     if bytes.len() > MAX_BYTES {
         let size = MAX_BYTES / 1_000_000;
         return Err(file.refuse(format!("the file is larger than {size} MB: check that the path is correct")));

@@ -13,8 +13,8 @@ use phalanx_config::{
 };
 
 use crate::definition::{self, duration};
-use crate::ipvs::{Director, Frontend, Ports, Program, VirtualServer};
-use crate::notes::{At, Location, Notes, Obstacle, Refusal};
+use crate::ipvs::{Director, Frontend, IpvsPorts, Program, VirtualServer};
+use crate::notes::{At, ImportError, Location, Notes, Obstacle};
 use crate::validate::Validator;
 use crate::{Imported, Options, member, render, role};
 
@@ -84,9 +84,9 @@ pub(crate) fn import(
     host: &dyn Environment,
     file: &Location,
     notes: &mut Notes,
-) -> Result<Imported, Refusal> {
+) -> Result<Imported, ImportError> {
     if options.previous.is_some() {
-        return Err(Refusal::of_options(
+        return Err(ImportError::of_options(
             "--previous does not apply where the members run the servers themselves",
         ));
     }
@@ -139,7 +139,7 @@ pub(crate) fn import(
 struct OwnPort {
     address: At<IpAddr>,
     protocol: Protocol,
-    ports: Ports,
+    ports: IpvsPorts,
     check: Option<HealthDefinition>,
     /// Its check moves the VIP, so the VIP cannot be imported without it.
     obstacle: Option<Obstacle>,
@@ -151,7 +151,7 @@ struct Output<'a> {
     site: Option<String>,
     body: String,
     /// The services in `body`.
-    keys: HashSet<(IpAddr, Protocol, Ports)>,
+    keys: HashSet<(IpAddr, Protocol, IpvsPorts)>,
     left_out: usize,
     notes: &'a mut Notes,
 }
@@ -183,7 +183,7 @@ impl Output<'_> {
                     check.on_failure = check.on_failure.filter(|_| server.protocol == Protocol::Tcp);
                     check
                 });
-                let ports = if port == 0 { Ports::All } else { Ports::One(port) };
+                let ports = if port == 0 { IpvsPorts::All } else { IpvsPorts::One(port) };
                 // A real server on a loopback address does not show the machine's other addresses.
                 let foreign_check = real.foreign_check(|other| {
                     other == address || other.is_loopback() || real.address.is_loopback()
@@ -264,10 +264,10 @@ impl Output<'_> {
         own_ports: &[OwnPort],
     ) -> Result<bool, Obstacle> {
         let address = template.address;
-        let problem = if self.keys.contains(&(address, Protocol::Tcp, Ports::All)) {
+        let problem = if self.keys.contains(&(address, Protocol::Tcp, IpvsPorts::All)) {
             Some("an earlier line has it".to_owned())
         } else {
-            self.validator.document(&self.text(location, Protocol::Tcp, Ports::All, template)).err()
+            self.validator.document(&self.text(location, Protocol::Tcp, IpvsPorts::All, template)).err()
         };
         if let Some(why) = problem {
             self.lose(location, &format!("address {address}"), &why);
@@ -289,8 +289,8 @@ impl Output<'_> {
                 Err(why) => self.lose(location, "the virtual server", &why),
             }
         }
-        self.add(location, Protocol::Tcp, Ports::All, template);
-        self.add(location, Protocol::Udp, Ports::All, template);
+        self.add(location, Protocol::Tcp, IpvsPorts::All, template);
+        self.add(location, Protocol::Udp, IpvsPorts::All, template);
         let what = "the address carries only TCP, UDP and ping, and is on lo on every member: a program or script that looks \
                     for it there cannot tell the active machine";
         self.notes.review(location, what);
@@ -302,7 +302,7 @@ impl Output<'_> {
         &self,
         location: &Location,
         protocol: Protocol,
-        ports: Ports,
+        ports: IpvsPorts,
         template: &ServiceDefinition,
     ) -> String {
         let mut service = definition::for_ports(protocol, ports, template.clone());
@@ -313,7 +313,13 @@ impl Output<'_> {
         render::service(location, &service)
     }
 
-    fn add(&mut self, location: &Location, protocol: Protocol, ports: Ports, template: &ServiceDefinition) {
+    fn add(
+        &mut self,
+        location: &Location,
+        protocol: Protocol,
+        ports: IpvsPorts,
+        template: &ServiceDefinition,
+    ) {
         if self.keys.insert((template.address, protocol, ports)) {
             let text = self.text(location, protocol, ports, template);
             self.body += &text;
@@ -376,7 +382,7 @@ impl Tracker {
     }
 }
 
-fn selects_primary(check: &HealthDefinition, ports: Ports) -> bool {
+fn selects_primary(check: &HealthDefinition, ports: IpvsPorts) -> bool {
     role::of_checks([(check, ports.single())].into_iter()) == Some(DatabaseRole::Primary)
 }
 
@@ -389,7 +395,7 @@ fn combined(mut trackers: Vec<&At<Tracker>>, notes: &mut Notes) -> Result<Option
         let why = "an instance's scripts without a weight become one check, so they need the same user";
         return Err(other.location.with(why.to_owned()));
     }
-    if !all.suits_any_user && (trackers.len() > 1 || !selects_primary(&all.as_check(), Ports::All)) {
+    if !all.suits_any_user && (trackers.len() > 1 || !selects_primary(&all.as_check(), IpvsPorts::All)) {
         let what = "if the script passes only on a primary, set primary_only = true in its services, or the other machines \
                     count as problems and `phalanx wait --safe` never ends";
         notes.review(&trackers[0].location, what);

@@ -14,8 +14,8 @@ use std::path::Path;
 use phalanx_config::{Environment, ServiceDefinition};
 
 use crate::files::{Files, MAX_BYTES};
-use crate::ipvs::Ports;
-use crate::notes::{Location, Notes, Obstacle, Refusal};
+use crate::ipvs::IpvsPorts;
+use crate::notes::{ImportError, Location, Notes, Obstacle};
 use crate::validate::Validator;
 use crate::{Imported, Options, SecretFile, definition, limits, member, render};
 
@@ -56,9 +56,9 @@ pub(crate) fn import(
     files: &dyn Files,
     host: &dyn Environment,
     notes: &mut Notes,
-) -> Result<Imported, Refusal> {
+) -> Result<Imported, ImportError> {
     if options.previous.is_some() || !options.marks.is_empty() || options.on_members {
-        return Err(Refusal::of_options(
+        return Err(ImportError::of_options(
             "--previous, --fwmark and --on-members do not apply to HAProxy's files",
         ));
     }
@@ -113,7 +113,7 @@ pub(crate) fn import(
                 );
                 validator.check_budget(&service.location)?;
                 converted.left_out += 1;
-                converted.remaining.push((vip, Ports::One(service.port)));
+                converted.remaining.push((vip, IpvsPorts::One(service.port)));
             }
         }
     }
@@ -146,11 +146,11 @@ fn has_writer_without_role(service: &ServiceDefinition) -> bool {
 }
 
 /// Returns a service's text if the configuration reader accepts it, or else the reason. An invalid `--source` ends the import.
-fn accepted(text: Option<String>, validator: &Validator<'_>) -> Result<Result<String, String>, Refusal> {
+fn accepted(text: Option<String>, validator: &Validator<'_>) -> Result<Result<String, String>, ImportError> {
     let Some(text) = text else { return Ok(Err("no --source has the address family of its VIP".to_owned())) };
     let Err(why) = validator.document(&text) else { return Ok(Ok(text)) };
     match validator.source_problem(&text) {
-        Some(why) => Err(Refusal::of_options(format!("--source does not fit: {why}"))),
+        Some(why) => Err(ImportError::of_options(format!("--source does not fit: {why}"))),
         None => Ok(Err(why)),
     }
 }
@@ -194,7 +194,7 @@ fn advice(converted: &Converted) -> Option<String> {
         list.push(format!("{} more", remaining.len() - MAX_LISTED));
     }
     let (port, check_port) = match ports {
-        Ports::Range(first, _) => (format!("\"{ports}\""), format!(", port = {first}")),
+        IpvsPorts::Range(first, _) => (format!("\"{ports}\""), format!(", port = {first}")),
         _ => (ports.to_string(), String::new()),
     };
     let example = format!(

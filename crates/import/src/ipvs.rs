@@ -172,7 +172,7 @@ impl Program {
 
 /// The ports of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Ports {
+pub enum IpvsPorts {
     /// One port.
     One(u16),
     /// The first and the last port of a range.
@@ -181,7 +181,7 @@ pub enum Ports {
     All,
 }
 
-impl Ports {
+impl IpvsPorts {
     pub(crate) const fn single(self) -> Option<u16> {
         if let Self::One(port) = self { Some(port) } else { None }
     }
@@ -195,7 +195,7 @@ impl Ports {
     }
 }
 
-impl fmt::Display for Ports {
+impl fmt::Display for IpvsPorts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::One(port) => write!(f, "{port}"),
@@ -213,7 +213,7 @@ pub struct FirewallMark {
     /// The VIP.
     pub address: IpAddr,
     /// The destination ports.
-    pub ports: Ports,
+    pub ports: IpvsPorts,
 }
 
 impl FromStr for FirewallMark {
@@ -225,9 +225,9 @@ impl FromStr for FirewallMark {
             let (address, ports) = split_socket(socket);
             let port = |text: &str| text.parse().ok().filter(|port| *port != 0);
             let ports = match ports.map(|ports| (ports, ports.split_once('-'))) {
-                None | Some(("all", _)) => Ports::All,
-                Some((_, Some((first, last)))) => Ports::Range(port(first)?, port(last)?),
-                Some((one, None)) => Ports::One(port(one)?),
+                None | Some(("all", _)) => IpvsPorts::All,
+                Some((_, Some((first, last)))) => IpvsPorts::Range(port(first)?, port(last)?),
+                Some((one, None)) => IpvsPorts::One(port(one)?),
             };
             Some(Self { mark: parse_number(mark)?, address: parse_address(address)?, ports })
         };

@@ -9,7 +9,7 @@ use phalanx_config::{Protocol, shown};
 use crate::files::Files;
 use crate::ipvs::{self, Director, Frontend, Method, RealServer, VirtualServer};
 use crate::limits::{self, MAX_ENTRIES, MAX_LINE_BYTES, MAX_LINES, MAX_WORDS};
-use crate::notes::{Location, Notes, Refusal};
+use crate::notes::{ImportError, Location, Notes};
 
 /// The long name of each option that has a short one.
 const SHORT_OPTIONS: &[(&str, &str)] = &[
@@ -49,7 +49,7 @@ pub(crate) fn read(
     file: &Location,
     files: &dyn Files,
     notes: &mut Notes,
-) -> Result<Director, Refusal> {
+) -> Result<Director, ImportError> {
     let services = files.read(Path::new("/etc/services")).unwrap_or_default();
     let services = format!("{COMMON_PORTS}\n{}", String::from_utf8_lossy(&services));
     let mut reader =

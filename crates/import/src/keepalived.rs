@@ -13,7 +13,7 @@ use phalanx_config::Environment;
 
 use crate::files::Files;
 use crate::ipvs::{self, Director};
-use crate::notes::{At, Location, Notes, Obstacle, Refusal};
+use crate::notes::{At, ImportError, Location, Notes, Obstacle};
 use crate::{Options, floating, limits};
 
 mod checks;
@@ -52,7 +52,7 @@ pub(crate) fn read(
     files: &dyn Files,
     host: &dyn Environment,
     notes: &mut Notes,
-) -> Result<Director, Refusal> {
+) -> Result<Director, ImportError> {
     let mut passwords = Passwords::default();
     let lines = preprocessor::expand(text, path, &options.config_id, files, &mut passwords, notes)?;
     let root = parser::parse(&lines, &mut passwords, notes)?;
@@ -95,7 +95,7 @@ struct Reader<'a> {
     /// See [`Director::is_on_members`]. It is set after the virtual servers have been read.
     is_on_members: bool,
     /// The first template variable where a value is needed. It ends the import.
-    refusal: Option<Refusal>,
+    refusal: Option<ImportError>,
     /// The first obstacle in the virtual server or the VRRP instance that is being read.
     obstacle: Option<Obstacle>,
 }

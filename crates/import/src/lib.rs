@@ -47,8 +47,8 @@ mod tests;
 mod validate;
 
 pub use files::{Disk, Files, MAX_BYTES, NoFiles, configuration_files, read_limited};
-pub use ipvs::{FirewallMark, Ports};
-pub use notes::{Importance, Location, Note, Refusal};
+pub use ipvs::{FirewallMark, IpvsPorts};
+pub use notes::{ImportError, Importance, Location, Note};
 
 use notes::Notes;
 use service::Service;
@@ -75,7 +75,7 @@ pub struct Options {
     /// `member.route_table`.
     pub route_table: Option<u32>,
     /// The load balancer from which the TCP services take over.
-    pub previous: Option<Previous>,
+    pub previous: Option<PreviousKind>,
     /// The VIPs and ports that the firewall marks stand for.
     pub marks: Vec<FirewallMark>,
     /// The name that keepalived's `@name` conditions are compared with.
@@ -105,7 +105,7 @@ pub struct Options {
 
 /// The load balancer that is being replaced.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Previous {
+pub struct PreviousKind {
     /// The value of `previous`.
     pub address: IpAddr,
     /// The value of `previous_method`, or `None` for the default.
@@ -114,7 +114,7 @@ pub struct Previous {
 
 /// The text to import.
 #[derive(Clone, Copy, Debug)]
-pub struct Input<'a> {
+pub struct ImportSource<'a> {
     /// The path, which appears in notes. Relative includes start in its directory.
     pub path: &'a Path,
     /// The content, in any encoding that is compatible with ASCII, or in UTF-16.
@@ -123,11 +123,11 @@ pub struct Input<'a> {
 
 /// The result of an import.
 #[derive(Debug)]
-pub struct Outcome {
+pub struct ImportResult {
     /// What was changed or left out, with the most important notes last. After a refusal, they may explain its cause.
     pub notes: Vec<Note>,
     /// The configuration, or the reason why there is none.
-    pub result: Result<Imported, Refusal>,
+    pub result: Result<Imported, ImportError>,
 }
 
 /// An imported configuration.
@@ -176,37 +176,47 @@ impl SecretFile {
 }
 
 /// Converts `input` to a configuration that is valid on `host`. Included files come from `files`.
-pub fn import(input: Input<'_>, options: &Options, files: &dyn Files, host: &dyn Environment) -> Outcome {
+pub fn import(
+    input: ImportSource<'_>,
+    options: &Options,
+    files: &dyn Files,
+    host: &dyn Environment,
+) -> ImportResult {
     import_all(&[input], options, files, host)
 }
 
 /// Like [`import`], for all files that HAProxy reads, in their order. The other formats have one file.
 pub fn import_all(
-    inputs: &[Input<'_>],
+    inputs: &[ImportSource<'_>],
     options: &Options,
     files: &dyn Files,
     host: &dyn Environment,
-) -> Outcome {
+) -> ImportResult {
     let Some(first) = inputs.first() else {
-        return Outcome { notes: Vec::new(), result: Err(Refusal::of_options("there is no file to import")) };
+        return ImportResult {
+            notes: Vec::new(),
+            result: Err(ImportError::of_options("there is no file to import")),
+        };
     };
     let mut notes = Notes::default();
     let result = run(inputs, options, files, host, &mut notes);
     match limits::check(notes.count(), limits::MAX_NOTES, "notes", &Location::file(first.path)) {
-        Ok(()) => Outcome { notes: notes.into_sorted(), result },
-        Err(refusal) => Outcome { notes: Vec::new(), result: Err(refusal) },
+        Ok(()) => ImportResult { notes: notes.into_sorted(), result },
+        Err(refusal) => ImportResult { notes: Vec::new(), result: Err(refusal) },
     }
 }
 
 fn run(
-    inputs: &[Input<'_>],
+    inputs: &[ImportSource<'_>],
     options: &Options,
     files: &dyn Files,
     host: &dyn Environment,
     notes: &mut Notes,
-) -> Result<Imported, Refusal> {
+) -> Result<Imported, ImportError> {
     if options.site.as_deref().is_some_and(|site| !definition::is_site_name(site)) {
-        return Err(Refusal::of_options("--site needs a name of 1 to 32 letters, digits, '-', '_' or '.'"));
+        return Err(ImportError::of_options(
+            "--site needs a name of 1 to 32 letters, digits, '-', '_' or '.'",
+        ));
     }
     let mut texts = Vec::new();
     let mut bytes = 0;
@@ -239,7 +249,7 @@ fn import_director(
     files: &dyn Files,
     host: &dyn Environment,
     notes: &mut Notes,
-) -> Result<Imported, Refusal> {
+) -> Result<Imported, ImportError> {
     let file = Location::file(path);
     let director = if ipvsadm::is_rules(text) {
         ipvsadm::read(text, &file, files, notes)?
@@ -255,7 +265,7 @@ fn import_director(
         );
     }
     if options.on_members {
-        return Err(Refusal::of_options("--on-members needs a keepalived file with a vrrp_instance"));
+        return Err(ImportError::of_options("--on-members needs a keepalived file with a vrrp_instance"));
     }
     floating::note_possible_pair(&director, notes);
     let mut services = convert::services(&director, options, notes)?;

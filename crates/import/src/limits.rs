@@ -2,7 +2,7 @@
 
 pub(crate) use phalanx_config::MAX_SERVICES;
 
-use crate::notes::{Location, Refusal};
+use crate::notes::{ImportError, Location};
 
 /// The longest line, in bytes. keepalived reads at most 1,024 (`MAXBUF`).
 pub(crate) const MAX_LINE_BYTES: usize = 8192;
@@ -34,7 +34,7 @@ pub(crate) const MAX_VALIDATED_BYTES: usize = 40_000_000;
 pub(crate) const MAX_RULE_STEPS: usize = 10_000_000;
 
 /// Refuses the input if `count` is above `limit`. `unit` says what they count.
-pub(crate) fn check(count: usize, limit: usize, unit: &str, location: &Location) -> Result<(), Refusal> {
+pub(crate) fn check(count: usize, limit: usize, unit: &str, location: &Location) -> Result<(), ImportError> {
     if count > limit {
         return Err(location.refuse(format!("the input expands to more than {limit} {unit}")));
     }

@@ -7,7 +7,7 @@ use phalanx_config::{Environment, Network, shown};
 
 use crate::Options;
 use crate::ipvs::{Director, FloatingAddress};
-use crate::notes::{At, Location, Notes, Refusal};
+use crate::notes::{At, ImportError, Location, Notes};
 use crate::render::{self, Member};
 use crate::service::Service;
 use crate::validate::Validator;
@@ -19,7 +19,7 @@ pub(crate) fn settings(
     options: &Options,
     host: &dyn Environment,
     notes: &mut Notes,
-) -> Result<Member, Refusal> {
+) -> Result<Member, ImportError> {
     settings_for(director, services, &used_addresses(services), options, host, notes)
 }
 
@@ -31,7 +31,7 @@ pub(crate) fn settings_for(
     options: &Options,
     host: &dyn Environment,
     notes: &mut Notes,
-) -> Result<Member, Refusal> {
+) -> Result<Member, ImportError> {
     let floating = || director.floating.iter().filter(|floating| used.contains(&floating.address));
     let mut named: Vec<&At<String>> = floating().filter_map(|floating| floating.interface.as_ref()).collect();
     let mut member = Member {
@@ -68,7 +68,7 @@ pub(crate) fn settings_for(
     if member.seeds.is_empty() {
         let own = host.network().and_then(|network| own_address(network, director, &named, used));
         if own.is_some_and(is_previous) {
-            return Err(Refusal::of_options(
+            return Err(ImportError::of_options(
                 "this host is the previous load balancer: name the members with --seeds",
             ));
         }
@@ -95,7 +95,7 @@ pub(crate) fn settings_for(
             notes.left_out(location, format!("interface {}", shown(name)), "--interfaces replaces it");
         }
     }
-    check(&member).map_err(Refusal::of_options)?;
+    check(&member).map_err(ImportError::of_options)?;
     Ok(member)
 }
 

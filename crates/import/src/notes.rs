@@ -36,12 +36,12 @@ impl Location {
         At { value, location: self.clone() }
     }
 
-    pub(crate) fn refuse(&self, message: impl Into<String>) -> Refusal {
-        Refusal { location: Some(self.clone()), message: message.into() }
+    pub(crate) fn refuse(&self, message: impl Into<String>) -> ImportError {
+        ImportError { location: Some(self.clone()), message: message.into() }
     }
 
     /// Refuses a line that a template engine has yet to fill in. The variable is not named: it may be a password.
-    pub(crate) fn refuse_template(&self) -> Refusal {
+    pub(crate) fn refuse_template(&self) -> ImportError {
         self.refuse(
             "this line has a template variable without a value: import the file that the template produces",
         )
@@ -114,20 +114,20 @@ impl fmt::Display for Note {
 
 /// The reason why there is no configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct ImportError {
     /// The cause's place in the input, or `None` if an option is the cause.
     pub location: Option<Location>,
     /// One sentence, without the final full stop.
     pub message: String,
 }
 
-impl Refusal {
+impl ImportError {
     pub(crate) fn of_options(message: impl Into<String>) -> Self {
         Self { location: None, message: message.into() }
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for ImportError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(location) = &self.location {
             write!(f, "{location}: ")?;
@@ -136,7 +136,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for ImportError {}
 
 /// A note's text, with the importance of its kind.
 type Message = (Importance, String);

@@ -7,14 +7,14 @@ use phalanx_config::{
     ServiceDefinition,
 };
 
-use crate::ipvs::Ports;
+use crate::ipvs::IpvsPorts;
 use crate::notes::{At, Location, Notes};
 use crate::{definition, render, role};
 
 #[derive(Clone)]
 pub(crate) struct Service {
     pub(crate) location: Location,
-    pub(crate) ports: Ports,
+    pub(crate) ports: IpvsPorts,
     /// The definition without the backends.
     pub(crate) settings: ServiceDefinition,
     pub(crate) affinity_prefix_line: Option<Location>,

@@ -6,7 +6,7 @@ use phalanx_config::init::check_draft;
 use phalanx_config::{Config, Environment};
 use phalanx_testkit::config::FakeHost;
 
-use crate::{Disk, Files, Input, NoFiles, Note, Options, Outcome, import};
+use crate::{Disk, Files, ImportResult, ImportSource, NoFiles, Note, Options, import};
 
 mod checks;
 mod defaults;
@@ -47,12 +47,12 @@ fn real_server(lines: &str) -> String {
     server(&format!("delay_loop 5\nreal_server 10.0.1.21 80 {{\n{lines}\n}}"))
 }
 
-fn outcome(bytes: &[u8], options: &Options) -> Outcome {
-    import(Input { path: Path::new("k.conf"), bytes }, options, &NoFiles, &FakeHost)
+fn outcome(bytes: &[u8], options: &Options) -> ImportResult {
+    import(ImportSource { path: Path::new("k.conf"), bytes }, options, &NoFiles, &FakeHost)
 }
 
-fn from_disk(path: &Path) -> Outcome {
-    import(Input { path, bytes: &Disk.read(path).unwrap() }, &options(), &Disk, &FakeHost)
+fn from_disk(path: &Path) -> ImportResult {
+    import(ImportSource { path, bytes: &Disk.read(path).unwrap() }, &options(), &Disk, &FakeHost)
 }
 
 fn accepted(text: impl AsRef<[u8]>) -> Accepted {
@@ -86,7 +86,7 @@ struct Accepted {
 }
 
 impl Accepted {
-    fn on(outcome: Outcome, host: &dyn Environment) -> Self {
+    fn on(outcome: ImportResult, host: &dyn Environment) -> Self {
         let notes = outcome.notes;
         let toml = outcome.result.unwrap_or_else(|refusal| panic!("{refusal}\n{notes:#?}")).toml;
         let config = check_draft(Path::new("phalanx.toml"), &toml, host);

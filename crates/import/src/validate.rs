@@ -8,7 +8,7 @@ use phalanx_config::{CheckProtocol, ConfigError, Environment, HealthDefinition, 
 
 use crate::files::MAX_BYTES;
 use crate::limits::MAX_VALIDATED_BYTES;
-use crate::notes::{Location, Notes, Refusal};
+use crate::notes::{ImportError, Location, Notes};
 use crate::service::{Backend, Service};
 
 pub(crate) struct Validator<'a> {
@@ -55,7 +55,7 @@ impl<'a> Validator<'a> {
         &self,
         services: Vec<Service>,
         notes: &mut Notes,
-    ) -> Result<Vec<Service>, Refusal> {
+    ) -> Result<Vec<Service>, ImportError> {
         let mut accepted = Vec::new();
         for mut service in services {
             self.check_budget(&service.location)?;
@@ -163,7 +163,7 @@ impl<'a> Validator<'a> {
         self.spent.get() > MAX_VALIDATED_BYTES
     }
 
-    pub(crate) fn check_budget(&self, location: &Location) -> Result<(), Refusal> {
+    pub(crate) fn check_budget(&self, location: &Location) -> Result<(), ImportError> {
         if self.is_exhausted() {
             let message =
                 "too many services or backends are invalid: correct those in the notes, or import in parts";

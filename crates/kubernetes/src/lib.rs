@@ -34,5 +34,5 @@ mod watch;
 pub use client::Error;
 pub use controller::{ConfigMapKey, Controller, Desired, NodeAddresses};
 pub use discovery::{NodeIdentity, discover};
-pub use observations::{Advertisement, Observations, Problem};
+pub use observations::{Advertisement, Observations, VipProblem};
 pub use reserved::Reserved;

@@ -18,7 +18,7 @@ pub struct Observations {
     /// The names of the services that the daemon has not put in force, each with the reason.
     pub left_out: BTreeMap<String, String>,
     /// This member's critical problems that are about a VIP or a service.
-    pub problems: BTreeSet<Problem>,
+    pub problems: BTreeSet<VipProblem>,
     /// Why this member's node gets no traffic, if it is on another segment. It then reports on no Service.
     pub off_segment: Option<String>,
     /// Why the ConfigMap is not in force on this member.
@@ -29,7 +29,7 @@ pub struct Observations {
 
 /// A problem of the traffic to a VIP.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Problem {
+pub struct VipProblem {
     /// The address.
     pub vip: IpAddr,
     /// The port, unless all are affected.

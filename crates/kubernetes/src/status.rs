@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use crate::cluster::Cluster;
 use crate::objects::{Condition, Key, Port, PortErrors, Service};
 use crate::report::{Reason, Report};
-use crate::{Advertisement, Observations, Problem};
+use crate::{Advertisement, Observations, VipProblem};
 
 /// The most nodes that a message names.
 const MAX_NAMED: usize = 5;
@@ -128,7 +128,7 @@ pub(crate) fn removal(service: &Service) -> StatusWrite {
 /// Reports each problem that `member` has observed on the Services that it concerns.
 pub(crate) fn observed_problems(cluster: &Cluster, observed: &Observations, member: &str) -> Vec<Report> {
     let mut reports = Vec::new();
-    for Problem { vip, port, summary } in &observed.problems {
+    for VipProblem { vip, port, summary } in &observed.problems {
         let is_concerned = |service: &&Service| {
             service.status.addresses.contains(vip)
                 && port.is_none_or(|port| service.port_numbers().any(|own| own.number == port))
@@ -240,7 +240,7 @@ mod tests {
         for (vip, port, expected) in
             [("192.0.2.1", None, "a"), ("192.0.2.2", Some(80), "b"), ("192.0.2.2", Some(81), "")]
         {
-            site.observed.problems = [Problem { vip: ip(vip), port, summary: "why".to_owned() }].into();
+            site.observed.problems = [VipProblem { vip: ip(vip), port, summary: "why".to_owned() }].into();
             let reports = observed_problems(&site.cluster, &site.observed, "node1");
             assert_eq!(reports.iter().map(|report| &*report.object.name).collect::<String>(), expected);
         }

@@ -4,11 +4,11 @@ use std::fmt;
 use std::time::Duration;
 
 use super::environment::Fault;
-use super::services::ServiceChange;
+use super::services::ServiceUpdate;
 
 /// A change or fault that the lab applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum LabAction {
     /// Sends SIGKILL to a member's daemon. Its host and links stay up.
     Kill(u32),
     /// Sends SIGKILL to a member's daemon and takes its links down.
@@ -21,7 +21,7 @@ pub enum Action {
     Leave(u32),
     /// Sends SIGKILL to a member's daemon and restarts it immediately.
     Restart(u32),
-    /// Like [`Action::Restart`], with a mistake that is corrected after the given time. The member must not become ready
+    /// Like [`LabAction::Restart`], with a mistake that is corrected after the given time. The member must not become ready
     /// until then.
     RestartWith(Mistake, u32, Duration),
     /// Restarts a member, or every member in turn if `None`, each time after the cluster reports that it is safe to
@@ -79,7 +79,7 @@ pub enum Action {
     /// members and the backends. `None` selects the member that answers ARP for the VIP.
     CutClientLink(Option<u32>, Duration),
     /// Changes the services or their health check, and reloads one member after another.
-    ChangeServices(ServiceChange),
+    ChangeServices(ServiceUpdate),
     /// Makes this many random changes to the services and backends in the catalog, each through another member.
     ChangeCatalog(u32),
     /// Applies a fault of the environment for the given time.
@@ -107,14 +107,14 @@ impl Mistake {
 
 /// A change or fault of a lab scenario, and the time at which it is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Event {
+pub struct ScheduledAction {
     /// Time since all long-lived connections were open.
     pub at: Duration,
     /// The change or fault to apply to the cluster.
-    pub action: Action,
+    pub action: LabAction,
 }
 
-impl fmt::Display for Action {
+impl fmt::Display for LabAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Kill(id) => write!(f, "kill {id}"),
@@ -184,7 +184,7 @@ impl fmt::Display for Action {
     }
 }
 
-impl Action {
+impl LabAction {
     /// The kind of action. Reports group actions by it.
     pub const fn kind(&self) -> &'static str {
         match self {
@@ -271,7 +271,7 @@ impl Action {
             _ => {}
         }
         let faults = Fault::all(1, 1).map(Fault::name);
-        KINDS.into_iter().chain(ServiceChange::ALL.map(ServiceChange::as_str)).chain(faults).find(|kind| {
+        KINDS.into_iter().chain(ServiceUpdate::ALL.map(ServiceUpdate::as_str)).chain(faults).find(|kind| {
             words.strip_prefix(kind).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
         })
     }
@@ -325,52 +325,52 @@ mod tests {
     fn kind_is_recovered_from_display_text() {
         let length = Duration::from_secs(1);
         for action in [
-            Action::Kill(1),
-            Action::Crash(1),
-            Action::CrashBackend(1),
-            Action::Pause(1, length),
-            Action::Join(None),
-            Action::Leave(1),
-            Action::Restart(1),
-            Action::RestartWith(Mistake::WrongKey, 1, length),
-            Action::RestartWith(Mistake::Firewall, 1, length),
-            Action::Upgrade(None),
-            Action::Upgrade(Some(1)),
-            Action::Downgrade(None),
-            Action::Downgrade(Some(1)),
-            Action::AddBackend(None),
-            Action::AddBackend(Some(1)),
-            Action::DrainBackend(1),
-            Action::Reload(None),
-            Action::Enter(None),
-            Action::Partition(1, length),
-            Action::Split(1, length),
-            Action::Loss(1, length),
-            Action::Drain(1),
-            Action::Undrain(1),
-            Action::FailBackend(Some(1)),
-            Action::FailBackend(None),
-            Action::MendBackend(Some(1)),
-            Action::MendBackend(None),
-            Action::CutSite(1, length),
-            Action::MuteSite(1, length),
-            Action::CrashSite(1),
-            Action::DrainSite(1, length),
-            Action::RestartRouter(1),
-            Action::HangRouter(1, length),
-            Action::CutUpstream(1, length),
-            Action::ShutUplink(1, length),
-            Action::Reroute(1, length),
-            Action::CutClientLink(None, length),
-            Action::CutClientLink(Some(1), length),
-            Action::ChangeCatalog(1),
+            LabAction::Kill(1),
+            LabAction::Crash(1),
+            LabAction::CrashBackend(1),
+            LabAction::Pause(1, length),
+            LabAction::Join(None),
+            LabAction::Leave(1),
+            LabAction::Restart(1),
+            LabAction::RestartWith(Mistake::WrongKey, 1, length),
+            LabAction::RestartWith(Mistake::Firewall, 1, length),
+            LabAction::Upgrade(None),
+            LabAction::Upgrade(Some(1)),
+            LabAction::Downgrade(None),
+            LabAction::Downgrade(Some(1)),
+            LabAction::AddBackend(None),
+            LabAction::AddBackend(Some(1)),
+            LabAction::DrainBackend(1),
+            LabAction::Reload(None),
+            LabAction::Enter(None),
+            LabAction::Partition(1, length),
+            LabAction::Split(1, length),
+            LabAction::Loss(1, length),
+            LabAction::Drain(1),
+            LabAction::Undrain(1),
+            LabAction::FailBackend(Some(1)),
+            LabAction::FailBackend(None),
+            LabAction::MendBackend(Some(1)),
+            LabAction::MendBackend(None),
+            LabAction::CutSite(1, length),
+            LabAction::MuteSite(1, length),
+            LabAction::CrashSite(1),
+            LabAction::DrainSite(1, length),
+            LabAction::RestartRouter(1),
+            LabAction::HangRouter(1, length),
+            LabAction::CutUpstream(1, length),
+            LabAction::ShutUplink(1, length),
+            LabAction::Reroute(1, length),
+            LabAction::CutClientLink(None, length),
+            LabAction::CutClientLink(Some(1), length),
+            LabAction::ChangeCatalog(1),
         ]
         .into_iter()
-        .chain(ServiceChange::ALL.map(Action::ChangeServices))
-        .chain(Fault::all(1, 1).map(|fault| Action::Environment(fault, length)))
+        .chain(ServiceUpdate::ALL.map(LabAction::ChangeServices))
+        .chain(Fault::all(1, 1).map(|fault| LabAction::Environment(fault, length)))
         {
-            assert_eq!(Action::kind_of(&action.to_string()), Some(action.kind()), "{action}");
+            assert_eq!(LabAction::kind_of(&action.to_string()), Some(action.kind()), "{action}");
         }
-        assert_eq!(Action::kind_of("opening"), None);
+        assert_eq!(LabAction::kind_of("opening"), None);
     }
 }

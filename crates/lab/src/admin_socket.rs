@@ -15,13 +15,13 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A request that changes the catalog.
 #[derive(Clone, Debug)]
-pub struct Edit {
+pub struct CatalogEdit {
     method: &'static str,
     path: String,
     toml: String,
 }
 
-impl Edit {
+impl CatalogEdit {
     /// Makes the catalog consist of these `[[service]]` sections, even if a removed service has connections.
     pub fn apply(toml: String) -> Self {
         Self { method: "POST", path: "/v1/services?prune=true&force=true".to_owned(), toml }

@@ -8,9 +8,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::action::{Action, Mistake};
+use super::action::{LabAction, Mistake};
 use super::draw::LONG_RUNNING;
-use super::services::{OnFailure, ServiceChange, Services};
+use super::services::{LabServices, OnFailure, ServiceUpdate};
 use super::topology::Topology;
 
 /// The layout that a schedule is generated for.
@@ -66,18 +66,18 @@ pub struct Step {
     /// The delay before this chaos step, counted from when the cluster can safely lose a member.
     pub delay: Duration,
     /// The actions, in order. At most one affects members, and a backend change comes first.
-    pub actions: Vec<Action>,
+    pub actions: Vec<LabAction>,
 }
 
 impl Step {
     /// The kinds of cluster change in this chaos step, as reports group them.
     pub fn kind(&self) -> String {
-        self.actions.iter().map(Action::kind).collect::<Vec<_>>().join(" + ")
+        self.actions.iter().map(LabAction::kind).collect::<Vec<_>>().join(" + ")
     }
 
     /// Describes the actions of this step of the chaos schedule.
     pub fn what(&self) -> String {
-        self.actions.iter().map(Action::to_string).collect::<Vec<_>>().join(" + ")
+        self.actions.iter().map(LabAction::to_string).collect::<Vec<_>>().join(" + ")
     }
 }
 
@@ -103,7 +103,7 @@ pub struct Schedule {
     backends: BTreeSet<u32>,
     unused: BTreeSet<u32>,
     failing: BTreeSet<u32>,
-    services: Services,
+    services: LabServices,
     /// The opening steps, which change the backends. They are stored in reverse order.
     opening: Vec<Step>,
     /// The kinds that have not yet been drawn in the current round.
@@ -140,7 +140,7 @@ enum Kind {
     CutUpstream,
     ShutUplink,
     DrainSite,
-    Services(ServiceChange),
+    Services(ServiceUpdate),
 }
 
 const KINDS: [Kind; 27] = [
@@ -163,14 +163,14 @@ const KINDS: [Kind; 27] = [
     Kind::FailBackend,
     Kind::MendBackend,
     Kind::CutClientLink,
-    Kind::Services(ServiceChange::AddVip),
-    Kind::Services(ServiceChange::AddPort),
-    Kind::Services(ServiceChange::RemoveServices),
-    Kind::Services(ServiceChange::Rename),
-    Kind::Services(ServiceChange::AddCheck),
-    Kind::Services(ServiceChange::AddResetCheck),
-    Kind::Services(ServiceChange::ChangeCheck),
-    Kind::Services(ServiceChange::RemoveCheck),
+    Kind::Services(ServiceUpdate::AddVip),
+    Kind::Services(ServiceUpdate::AddPort),
+    Kind::Services(ServiceUpdate::RemoveServices),
+    Kind::Services(ServiceUpdate::Rename),
+    Kind::Services(ServiceUpdate::AddCheck),
+    Kind::Services(ServiceUpdate::AddResetCheck),
+    Kind::Services(ServiceUpdate::ChangeCheck),
+    Kind::Services(ServiceUpdate::RemoveCheck),
 ];
 /// Additional kinds for labs with several sites.
 const SITE_KINDS: [Kind; 4] = [Kind::CutSite, Kind::MuteSite, Kind::CrashSite, Kind::Reroute];
@@ -219,16 +219,18 @@ impl Schedule {
             backends: (1..=site.backends).collect(),
             unused: BTreeSet::new(),
             failing: BTreeSet::new(),
-            services: Services::new(true),
+            services: LabServices::new(true),
             opening: Vec::new(),
             due: Vec::new(),
             loss_made: false,
         };
         // After these steps, most of the initial connections depend on their flow records.
         let first = site.backends + 1;
-        for action in
-            [Action::AddBackend(Some(first)), Action::AddBackend(Some(first + 1)), Action::DrainBackend(1)]
-        {
+        for action in [
+            LabAction::AddBackend(Some(first)),
+            LabAction::AddBackend(Some(first + 1)),
+            LabAction::DrainBackend(1),
+        ] {
             schedule.apply_to_model(action);
             schedule.opening.push(step(action));
         }
@@ -277,7 +279,7 @@ impl Schedule {
     }
 
     /// Picks a target for a kind of change, or returns `None` if the change is not possible now.
-    fn choose(&mut self, kind: Kind) -> Option<Action> {
+    fn choose(&mut self, kind: Kind) -> Option<LabAction> {
         let owners = self.dispensable_owners(kind);
         let seconds = |rng: &mut SplitMix64, from: u64, to: u64| Duration::from_millis(rng.between(from, to));
         let enough = self.owners().len() >= MIN_OWNERS;
@@ -286,49 +288,49 @@ impl Schedule {
         let without_backend =
             |ids: &[u32]| -> Vec<u32> { ids.iter().copied().filter(|id| site.may_disconnect(*id)).collect() };
         match kind {
-            Kind::Kill if enough => self.rng.pick(&stoppable).map(Action::Kill),
-            Kind::Crash if enough => self.rng.pick(&without_backend(&stoppable)).map(Action::Crash),
-            Kind::Restart if enough => self.rng.pick(&stoppable).map(Action::Restart),
+            Kind::Kill if enough => self.rng.pick(&stoppable).map(LabAction::Kill),
+            Kind::Crash if enough => self.rng.pick(&without_backend(&stoppable)).map(LabAction::Crash),
+            Kind::Restart if enough => self.rng.pick(&stoppable).map(LabAction::Restart),
             // Longer than `cluster.bootstrap_wait`, after which the member would form a cluster of its own.
             Kind::RestartWith(mistake) if enough => {
                 let id = self.rng.pick(&stoppable)?;
-                Some(Action::RestartWith(mistake, id, seconds(&mut self.rng, 7000, 9000)))
+                Some(LabAction::RestartWith(mistake, id, seconds(&mut self.rng, 7000, 9000)))
             }
-            Kind::Leave if enough => self.rng.pick(&stoppable).map(Action::Leave),
-            Kind::Drain if enough && self.drained.is_empty() => self.rng.pick(&owners).map(Action::Drain),
+            Kind::Leave if enough => self.rng.pick(&stoppable).map(LabAction::Leave),
+            Kind::Drain if enough && self.drained.is_empty() => self.rng.pick(&owners).map(LabAction::Drain),
             Kind::Undrain => {
                 // A drained member may have crashed with its site.
                 let drained: Vec<u32> = self.drained.intersection(&self.running).copied().collect();
-                self.rng.pick(&drained).map(Action::Undrain)
+                self.rng.pick(&drained).map(LabAction::Undrain)
             }
             // The lengths range from well below the time to suspect a member to well above the time to confirm it down.
             Kind::Pause if enough => {
                 let id = self.rng.pick(&owners)?;
-                Some(Action::Pause(id, seconds(&mut self.rng, 200, 6000)))
+                Some(LabAction::Pause(id, seconds(&mut self.rng, 200, 6000)))
             }
             Kind::Partition if enough => {
                 let id = self.rng.pick(&without_backend(&owners))?;
-                Some(Action::Partition(id, seconds(&mut self.rng, 200, 6000)))
+                Some(LabAction::Partition(id, seconds(&mut self.rng, 200, 6000)))
             }
             // Shorter than the time to confirm a member down. The guarantee does not cover a split brain in which both
             // sides receive packets.
             Kind::Split if enough => {
                 let id = self.rng.pick(&owners)?;
-                Some(Action::Split(id, seconds(&mut self.rng, 100, 1000)))
+                Some(LabAction::Split(id, seconds(&mut self.rng, 100, 1000)))
             }
             Kind::Join => {
                 let down: Vec<u32> =
                     (1..=self.site.member_hosts()).filter(|id| !self.running.contains(id)).collect();
-                self.rng.pick(&down).map(|id| Action::Join(Some(id)))
+                self.rng.pick(&down).map(|id| LabAction::Join(Some(id)))
             }
             Kind::Loss => {
                 let share = self.rng.between(1, 5) as u32;
-                Some(Action::Loss(share, seconds(&mut self.rng, 500, 4000)))
+                Some(LabAction::Loss(share, seconds(&mut self.rng, 500, 4000)))
             }
             Kind::Reload => {
                 let running: Vec<u32> = self.running.iter().copied().collect();
                 let one = self.rng.between(0, 1) == 1;
-                Some(Action::Reload(one.then(|| self.rng.pick(&running)).flatten()))
+                Some(LabAction::Reload(one.then(|| self.rng.pick(&running)).flatten()))
             }
             Kind::AddBackend => {
                 let mut rest: Vec<u32> = (1..=self.site.backend_hosts())
@@ -339,13 +341,13 @@ impl Schedule {
                 let mut unused = self.unused.clone();
                 unused.remove(&number);
                 (number > self.site.backends || self.deviates_enough(&unused))
-                    .then_some(Action::AddBackend(Some(number)))
+                    .then_some(LabAction::AddBackend(Some(number)))
             }
             Kind::DrainBackend if self.in_use() > 2 => {
                 let number = self.pick_dispensable_backend()?;
                 let mut unused = self.unused.clone();
                 unused.insert(number);
-                self.deviates_enough(&unused).then_some(Action::DrainBackend(number))
+                self.deviates_enough(&unused).then_some(LabAction::DrainBackend(number))
             }
             // Without a check the failure has no effect, and a check that resets is meant to break connections.
             Kind::FailBackend
@@ -356,11 +358,11 @@ impl Schedule {
                 let number = self.pick_dispensable_backend()?;
                 let failing = BTreeSet::from([number]);
                 (self.deviating(&self.unused, &failing) >= MIN_DEVIATING_SHARE)
-                    .then_some(Action::FailBackend(Some(number)))
+                    .then_some(LabAction::FailBackend(Some(number)))
             }
             Kind::MendBackend => {
                 let failing: Vec<u32> = self.failing.iter().copied().collect();
-                self.rng.pick(&failing).map(|number| Action::MendBackend(Some(number)))
+                self.rng.pick(&failing).map(|number| LabAction::MendBackend(Some(number)))
             }
             // During the partition, each side serves the traffic that enters there.
             Kind::CutSite | Kind::MuteSite if enough => {
@@ -369,7 +371,11 @@ impl Schedule {
                 let length =
                     seconds(&mut self.rng, 200, if self.site.has_local_sites { 12_000 } else { 6000 });
                 let cut = kind == Kind::CutSite;
-                Some(if cut { Action::CutSite(number, length) } else { Action::MuteSite(number, length) })
+                Some(if cut {
+                    LabAction::CutSite(number, length)
+                } else {
+                    LabAction::MuteSite(number, length)
+                })
             }
             Kind::CrashSite => {
                 let goes = |id: &u32, number: u32| self.site.site_of(*id) == number;
@@ -380,17 +386,17 @@ impl Schedule {
                     left < owners.len() && left >= MIN_OWNERS_AFTER_SITE_CRASH && !spares
                 };
                 let sites: Vec<u32> = (1..=self.site.sites).filter(leaves_enough).collect();
-                self.rng.pick(&sites).map(Action::CrashSite)
+                self.rng.pick(&sites).map(LabAction::CrashSite)
             }
             Kind::Reroute => {
                 let number = self.rng.between(1, self.site.sites.into()) as u32;
-                Some(Action::Reroute(number, seconds(&mut self.rng, 500, 6000)))
+                Some(LabAction::Reroute(number, seconds(&mut self.rng, 500, 6000)))
             }
             Kind::CutClientLink if enough => {
                 // With ARP only the answering member receives clients' packets, so it is the usual target.
                 let is_answering = self.site.topology == Topology::Arp && self.rng.between(0, 3) != 0;
                 let id = if is_answering { None } else { Some(self.rng.pick(&owners)?) };
-                Some(Action::CutClientLink(id, seconds(&mut self.rng, 200, 8000)))
+                Some(LabAction::CutClientLink(id, seconds(&mut self.rng, 200, 8000)))
             }
             // Most last long enough that a client would exceed the limit on its wait if traffic did not move away.
             Kind::HangRouter | Kind::CutUpstream => {
@@ -398,31 +404,31 @@ impl Schedule {
                 let length = seconds(&mut self.rng, 2000, 12_000);
                 let hangs = kind == Kind::HangRouter;
                 Some(if hangs {
-                    Action::HangRouter(number, length)
+                    LabAction::HangRouter(number, length)
                 } else {
-                    Action::CutUpstream(number, length)
+                    LabAction::CutUpstream(number, length)
                 })
             }
             Kind::ShutUplink => {
                 let number = self.rng.between(1, 2 * u64::from(self.site.members)) as u32;
-                Some(Action::ShutUplink(number, seconds(&mut self.rng, 2000, 12_000)))
+                Some(LabAction::ShutUplink(number, seconds(&mut self.rng, 2000, 12_000)))
             }
             // Longer than the default advertisement interval, so that the traffic leaves the site.
             Kind::DrainSite if self.site.sites > 1 => {
                 let number = self.rng.between(1, self.site.sites.into()) as u32;
-                Some(Action::DrainSite(number, seconds(&mut self.rng, 20_000, 28_000)))
+                Some(LabAction::DrainSite(number, seconds(&mut self.rng, 20_000, 28_000)))
             }
-            Kind::Services(change) => self.allows(change).then_some(Action::ChangeServices(change)),
+            Kind::Services(change) => self.allows(change).then_some(LabAction::ChangeServices(change)),
             _ => None,
         }
     }
 
     /// Returns true if a change of the services has an effect now, and is not meant to break connections.
-    fn allows(&self, change: ServiceChange) -> bool {
+    fn allows(&self, change: ServiceUpdate) -> bool {
         let is_harmless = match change {
             // In a partition between sites, all members of a site agree that the remote backends are unhealthy.
-            ServiceChange::AddResetCheck => self.failing.is_empty() && self.site.sites == 1,
-            ServiceChange::RemoveCheck => self.failing.is_empty(),
+            ServiceUpdate::AddResetCheck => self.failing.is_empty() && self.site.sites == 1,
+            ServiceUpdate::RemoveCheck => self.failing.is_empty(),
             _ => true,
         };
         is_harmless && self.services.after(change).is_ok()
@@ -445,38 +451,38 @@ impl Schedule {
     }
 
     /// Updates the model of the cluster with the lasting effect of an action.
-    fn apply_to_model(&mut self, action: Action) {
+    fn apply_to_model(&mut self, action: LabAction) {
         match action {
-            Action::Kill(id) | Action::Crash(id) | Action::Leave(id) => {
+            LabAction::Kill(id) | LabAction::Crash(id) | LabAction::Leave(id) => {
                 self.running.remove(&id);
             }
-            Action::CrashSite(number) => {
+            LabAction::CrashSite(number) => {
                 let site = self.site;
                 self.running.retain(|id| site.site_of(*id) != number);
             }
-            Action::Join(Some(id)) => {
+            LabAction::Join(Some(id)) => {
                 self.running.insert(id);
             }
-            Action::Drain(id) => {
+            LabAction::Drain(id) => {
                 self.drained.insert(id);
             }
-            Action::Undrain(id) => {
+            LabAction::Undrain(id) => {
                 self.drained.remove(&id);
             }
-            Action::AddBackend(Some(number)) => {
+            LabAction::AddBackend(Some(number)) => {
                 self.backends.insert(number);
                 self.unused.remove(&number);
             }
-            Action::DrainBackend(number) => {
+            LabAction::DrainBackend(number) => {
                 self.unused.insert(number);
             }
-            Action::FailBackend(Some(number)) => {
+            LabAction::FailBackend(Some(number)) => {
                 self.failing.insert(number);
             }
-            Action::MendBackend(Some(number)) => {
+            LabAction::MendBackend(Some(number)) => {
                 self.failing.remove(&number);
             }
-            Action::ChangeServices(change) => {
+            LabAction::ChangeServices(change) => {
                 self.services = self.services.after(change).unwrap_or(self.services)
             }
             _ => {}
@@ -484,7 +490,7 @@ impl Schedule {
     }
 
     /// Draws an action from the kinds that are still due in this round and that satisfy `fits`.
-    fn draw(&mut self, fits: impl Fn(Kind) -> bool) -> Option<Action> {
+    fn draw(&mut self, fits: impl Fn(Kind) -> bool) -> Option<LabAction> {
         let mut tried = Vec::new();
         loop {
             let candidates: Vec<usize> = (0..self.due.len())
@@ -535,7 +541,7 @@ impl Iterator for Schedule {
                     self.due.extend(if self.site.has_local_sites { LOCAL_SITE_KINDS } else { SITE_KINDS });
                 }
                 if self.site.is_drawn {
-                    self.due.extend([Kind::Services(ServiceChange::ChangeBalance); 3]);
+                    self.due.extend([Kind::Services(ServiceUpdate::ChangeBalance); 3]);
                 }
                 self.draw(|_| true)?
             }
@@ -547,7 +553,7 @@ impl Iterator for Schedule {
             let loss_made = self.loss_made;
             let gentle = |kind: Kind| kind.spares_members() && !(loss_made && kind == Kind::Loss);
             if !is_backend_change(first)
-                && !matches!(first, Action::ChangeServices(_))
+                && !matches!(first, LabAction::ChangeServices(_))
                 && let Some(action) = self.draw(gentle)
             {
                 actions.insert(if is_backend_change(action) { 0 } else { 1 }, action);
@@ -558,10 +564,13 @@ impl Iterator for Schedule {
 }
 
 /// Returns true if the action changes the backend table.
-pub const fn is_backend_change(action: Action) -> bool {
+pub const fn is_backend_change(action: LabAction) -> bool {
     matches!(
         action,
-        Action::AddBackend(_) | Action::DrainBackend(_) | Action::FailBackend(_) | Action::MendBackend(_)
+        LabAction::AddBackend(_)
+            | LabAction::DrainBackend(_)
+            | LabAction::FailBackend(_)
+            | LabAction::MendBackend(_)
     )
 }
 
@@ -628,7 +637,7 @@ mod tests {
             let schedule = Schedule::new(1, ChaosSite { shared_hosts, ..site(Topology::Lan) });
             let disconnected =
                 schedule.take(600).flat_map(|step| step.actions).filter_map(|action| match action {
-                    Action::Crash(id) | Action::Partition(id, _) => Some(id),
+                    LabAction::Crash(id) | LabAction::Partition(id, _) => Some(id),
                     _ => None,
                 });
             assert_eq!(disconnected.min(), Some(first));
@@ -641,7 +650,7 @@ mod tests {
             let steps = steps(seed, Topology::Lan);
             assert_eq!(steps.len(), 300, "seed {seed}");
             let kinds: BTreeSet<&str> =
-                steps[..100].iter().flat_map(|step| &step.actions).map(Action::kind).collect();
+                steps[..100].iter().flat_map(|step| &step.actions).map(LabAction::kind).collect();
             assert!(kinds.len() >= KINDS.len(), "seed {seed}: only {kinds:?}");
         }
     }
@@ -651,13 +660,16 @@ mod tests {
     fn ten_minutes_cut_client_links_and_make_every_service_change() {
         for topology in [Topology::Lan, Topology::Routed, Topology::Bgp, Topology::Arp] {
             for seed in 0..50 {
-                let actions: Vec<Action> =
+                let actions: Vec<LabAction> =
                     steps(seed, topology).into_iter().take(100).flat_map(|step| step.actions).collect();
-                for change in ServiceChange::ALL {
-                    assert!(actions.contains(&Action::ChangeServices(change)), "seed {seed}: no {change:?}");
+                for change in ServiceUpdate::ALL {
+                    assert!(
+                        actions.contains(&LabAction::ChangeServices(change)),
+                        "seed {seed}: no {change:?}"
+                    );
                 }
                 assert!(
-                    actions.iter().any(|action| matches!(action, Action::CutClientLink(..))),
+                    actions.iter().any(|action| matches!(action, LabAction::CutClientLink(..))),
                     "seed {seed}"
                 );
             }
@@ -669,7 +681,7 @@ mod tests {
         let targets = |topology| {
             let actions = steps(1, topology).into_iter().flat_map(|step| step.actions);
             let cuts = actions.filter_map(|action| match action {
-                Action::CutClientLink(id, _) => Some(id),
+                LabAction::CutClientLink(id, _) => Some(id),
                 _ => None,
             });
             cuts.partition::<Vec<_>, _>(Option::is_none)
@@ -682,12 +694,12 @@ mod tests {
     #[test]
     fn backends_fail_only_under_a_check_that_keeps_connections() {
         for seed in 0..200 {
-            let (mut services, mut is_failing) = (Services::new(true), false);
+            let (mut services, mut is_failing) = (LabServices::new(true), false);
             for action in steps(seed, Topology::Arp).into_iter().flat_map(|step| step.actions) {
                 match action {
-                    Action::ChangeServices(change) => services = services.after(change).unwrap(),
-                    Action::FailBackend(_) => is_failing = true,
-                    Action::MendBackend(_) => is_failing = false,
+                    LabAction::ChangeServices(change) => services = services.after(change).unwrap(),
+                    LabAction::FailBackend(_) => is_failing = true,
+                    LabAction::MendBackend(_) => is_failing = false,
                     _ => {}
                 }
                 assert!(!is_failing || services.check() == Some(OnFailure::Keep), "seed {seed}: {action}");
@@ -702,7 +714,7 @@ mod tests {
         for seed in 0..50 {
             let steps: Vec<Step> = Schedule::new(seed, SITES).take(100).collect();
             let kinds: BTreeSet<&str> =
-                steps.iter().flat_map(|step| &step.actions).map(Action::kind).collect();
+                steps.iter().flat_map(|step| &step.actions).map(LabAction::kind).collect();
             assert!(!kinds.contains("add reset check"), "seed {seed}");
             assert_eq!(kinds.len(), KINDS.len() - 1 + SITE_KINDS.len(), "seed {seed}: only {kinds:?}");
         }
@@ -727,16 +739,16 @@ mod tests {
     #[test]
     fn drawn_run_changes_the_balance_and_never_stops_its_first_members() {
         for site in [site(Topology::Arp), SITES].map(|site| ChaosSite { is_drawn: true, ..site }) {
-            let actions: Vec<Action> =
+            let actions: Vec<LabAction> =
                 Schedule::new(1, site).take(600).flat_map(|step| step.actions).collect();
-            assert!(actions.contains(&Action::ChangeServices(ServiceChange::ChangeBalance)));
+            assert!(actions.contains(&LabAction::ChangeServices(ServiceUpdate::ChangeBalance)));
             let stopped = actions.iter().filter_map(|action| match action {
-                Action::Kill(id)
-                | Action::Crash(id)
-                | Action::Leave(id)
-                | Action::Restart(id)
-                | Action::RestartWith(_, id, _)
-                | Action::CrashSite(id) => Some(*id),
+                LabAction::Kill(id)
+                | LabAction::Crash(id)
+                | LabAction::Leave(id)
+                | LabAction::Restart(id)
+                | LabAction::RestartWith(_, id, _)
+                | LabAction::CrashSite(id) => Some(*id),
                 _ => None,
             });
             assert_eq!(stopped.min(), Some(LONG_RUNNING + 1));
@@ -761,7 +773,8 @@ mod tests {
             let is_kept = (0..1000).all(|_| {
                 let step = schedule.next().unwrap();
                 let sites: BTreeSet<u32> = schedule.owners().iter().map(|id| SITES.site_of(*id)).collect();
-                sites.len() == 3 && !step.actions.iter().any(|action| matches!(action, Action::Reroute(..)))
+                sites.len() == 3
+                    && !step.actions.iter().any(|action| matches!(action, LabAction::Reroute(..)))
             });
             assert_eq!(is_kept, has_local_sites);
         }
@@ -794,28 +807,28 @@ mod tests {
                 for action in step.actions {
                     let owners: BTreeSet<u32> = running.difference(&drained).copied().collect();
                     match action {
-                        Action::Kill(id) | Action::Crash(id) | Action::Leave(id) => {
+                        LabAction::Kill(id) | LabAction::Crash(id) | LabAction::Leave(id) => {
                             assert!(owners.len() >= 3, "seed {seed}: {action} of {owners:?}");
                             assert!(running.remove(&id));
                         }
-                        Action::Pause(id, _)
-                        | Action::Restart(id)
-                        | Action::RestartWith(_, id, _)
-                        | Action::Partition(id, _)
-                        | Action::Split(id, _) => {
+                        LabAction::Pause(id, _)
+                        | LabAction::Restart(id)
+                        | LabAction::RestartWith(_, id, _)
+                        | LabAction::Partition(id, _)
+                        | LabAction::Split(id, _) => {
                             assert!(owners.len() >= 3 && owners.contains(&id), "seed {seed}: {action}");
                         }
-                        Action::Drain(id) => {
+                        LabAction::Drain(id) => {
                             assert!(owners.len() >= 3);
                             assert!(running.contains(&id) && drained.insert(id));
                         }
-                        Action::Undrain(id) => assert!(running.contains(&id) && drained.remove(&id)),
-                        Action::Join(Some(id)) => assert!(id <= site.members + 1 && running.insert(id)),
-                        Action::CrashSite(number) => {
+                        LabAction::Undrain(id) => assert!(running.contains(&id) && drained.remove(&id)),
+                        LabAction::Join(Some(id)) => assert!(id <= site.members + 1 && running.insert(id)),
+                        LabAction::CrashSite(number) => {
                             running.retain(|id| site.site_of(*id) != number);
                             assert!(running.difference(&drained).count() >= 2, "seed {seed}: {action}");
                         }
-                        Action::CrashBackend(_) | Action::Enter(_) => panic!("seed {seed}: {action}"),
+                        LabAction::CrashBackend(_) | LabAction::Enter(_) => panic!("seed {seed}: {action}"),
                         _ => {}
                     }
                 }
@@ -842,10 +855,10 @@ mod tests {
             for (index, step) in steps(seed, Topology::Lan).into_iter().take(120).enumerate() {
                 for action in step.actions {
                     match action {
-                        Action::AddBackend(Some(number)) => drop(usable.insert(number)),
-                        Action::DrainBackend(number) => drop(usable.remove(&number)),
-                        Action::FailBackend(Some(number)) => drop(failing.insert(number)),
-                        Action::MendBackend(Some(number)) => drop(failing.remove(&number)),
+                        LabAction::AddBackend(Some(number)) => drop(usable.insert(number)),
+                        LabAction::DrainBackend(number) => drop(usable.remove(&number)),
+                        LabAction::FailBackend(Some(number)) => drop(failing.insert(number)),
+                        LabAction::MendBackend(Some(number)) => drop(failing.remove(&number)),
                         _ => {}
                     }
                 }

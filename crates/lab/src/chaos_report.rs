@@ -37,7 +37,7 @@ pub struct ChangeNote {
 
 /// The state of the cluster at one point in time.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub struct Sample {
+pub struct ClusterSample {
     /// Time since all long-lived connections were open, in seconds.
     pub at_s: f64,
     /// The number of connections open at the time of the sample.
@@ -163,7 +163,7 @@ pub struct ChaosReport {
     /// The number of broken connections that no documented limit explains.
     pub unexplained: u64,
     /// The state of the cluster, sampled four times per second.
-    pub samples: Vec<Sample>,
+    pub samples: Vec<ClusterSample>,
     /// The connection stalls over the time of the run.
     pub stalls: Vec<StallSecond>,
 }
@@ -178,7 +178,7 @@ impl ChaosReport {
         events: &[EventReport],
         windows: &[Window],
         mut broken: Vec<BrokenReport>,
-        time: (Vec<Sample>, Vec<Second>, f64),
+        time: (Vec<ClusterSample>, Vec<Second>, f64),
         totals: [u64; 2],
     ) -> Self {
         let explained = broken.iter().filter(|broken| broken.limit.is_some()).count() as u64;

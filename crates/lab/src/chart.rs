@@ -1,8 +1,8 @@
 //! Draws the chart of a chaos run: changes, connections and stalls over time.
 
-use super::action::Action;
+use super::action::LabAction;
 use super::report::Report;
-use super::services::ServiceChange;
+use super::services::ServiceUpdate;
 use super::svg::{AXIS, BAD, DARK, GOOD, GREY, GRID, INK, PALE, Svg, thousands};
 
 const WIDTH: f64 = 1200.0;
@@ -25,7 +25,7 @@ fn row(kind: &str) -> usize {
         "partition" | "split" | "cut client link" | "cut upstream" | "shut uplink" => 1,
         "join" | "leave" | "drain" | "undrain" | "drain site" => 2,
         "reload" | "loss" | "change balance" => 3,
-        _ if ServiceChange::ALL.iter().any(|change| change.as_str() == kind) => 3,
+        _ if ServiceUpdate::ALL.iter().any(|change| change.as_str() == kind) => 3,
         _ => 4,
     }
 }
@@ -90,7 +90,7 @@ fn changes(svg: &mut Svg, report: &Report, x: impl Fn(f64) -> f64) {
     for event in &report.events {
         let here = x(event.at_s);
         for what in event.what.split(" + ") {
-            let Some(kind) = Action::kind_of(what) else { continue };
+            let Some(kind) = LabAction::kind_of(what) else { continue };
             let y = top + step * (row(kind) as f64 + 0.5);
             let colour = if event.broken > 0 { BAD } else { DARK };
             svg.put(&format!("<circle cx=\"{here:.1}\" cy=\"{y:.1}\" r=\"3.5\" fill=\"{colour}\"/>"));
@@ -121,7 +121,7 @@ fn connections(svg: &mut Svg, report: &Report, x: impl Fn(f64) -> f64) {
         svg.line((LEFT, y(count)), (RIGHT, y(count)), GRID);
         svg.text(LEFT - 8.0, y(count) + 4.0, "end", AXIS, 11, &thousands(count));
     }
-    let line = |of: fn(&super::chaos_report::Sample) -> u64| -> Vec<(f64, f64)> {
+    let line = |of: fn(&super::chaos_report::ClusterSample) -> u64| -> Vec<(f64, f64)> {
         chaos.samples.iter().map(|sample| (x(sample.at_s), y(of(sample)))).collect()
     };
     svg.path(&line(|sample| sample.live), DARK);
@@ -178,7 +178,7 @@ fn stalls(svg: &mut Svg, report: &Report, x: impl Fn(f64) -> f64) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::chaos_report::{ChaosReport, Sample, StallSecond};
+    use super::super::chaos_report::{ChaosReport, ClusterSample, StallSecond};
     use super::super::report::EventReport;
     use super::*;
 
@@ -195,7 +195,7 @@ mod tests {
             steps: 2,
             least_deviating_share: Some(0.51),
             samples: (0..20)
-                .map(|at| Sample { at_s: f64::from(at), live: 900, broken: 3, unprotected: 0 })
+                .map(|at| ClusterSample { at_s: f64::from(at), live: 900, broken: 3, unprotected: 0 })
                 .collect(),
             stalls: vec![StallSecond { at_s: 3.0, longest_ms: 1700.0, stalls: 12 }],
             ..ChaosReport::default()

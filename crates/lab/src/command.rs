@@ -8,10 +8,10 @@ use anyhow::{Context as _, Result, bail};
 use phalanx_flow::Method;
 use phalanx_forwarder::ForwarderKind;
 
-use super::action::{Action, Event};
-use super::draw::{DrawnService, Role};
+use super::action::{LabAction, ScheduledAction};
+use super::draw::{DrawnService, ServiceKind};
 use super::scenario::{self, ScenarioArgs};
-use super::services::ServiceChange;
+use super::services::ServiceUpdate;
 use super::topology::{CLIENT_MTU, INNER_MTU, MAX_SITES, OwnerSite, Topology};
 use super::{LabOptions, chart, member, print_error, privilege, run};
 
@@ -334,7 +334,8 @@ impl LabArgs {
             keep: self.keep.clone(),
             interrupt: Arc::default(),
         };
-        let has_faults = options.events.iter().any(|event| matches!(event.action, Action::Environment(..)));
+        let has_faults =
+            options.events.iter().any(|event| matches!(event.action, LabAction::Environment(..)));
         Ok(match self.chaos {
             Some(seed) if self.draw => options.with_draw(seed).with_chaos(seed),
             Some(seed) => options.with_chaos(seed),
@@ -347,11 +348,11 @@ impl LabArgs {
 }
 
 /// Returns true if an event depends on a health check that no earlier event has added.
-fn needs_initial_check(events: &[Event]) -> bool {
-    let needs_check = |event: &Event| match event.action {
-        Action::ChangeServices(ServiceChange::AddCheck | ServiceChange::AddResetCheck) => Some(false),
-        Action::ChangeServices(ServiceChange::ChangeCheck | ServiceChange::RemoveCheck)
-        | Action::FailBackend(_) => Some(true),
+fn needs_initial_check(events: &[ScheduledAction]) -> bool {
+    let needs_check = |event: &ScheduledAction| match event.action {
+        LabAction::ChangeServices(ServiceUpdate::AddCheck | ServiceUpdate::AddResetCheck) => Some(false),
+        LabAction::ChangeServices(ServiceUpdate::ChangeCheck | ServiceUpdate::RemoveCheck)
+        | LabAction::FailBackend(_) => Some(true),
         _ => None,
     };
     events.iter().find_map(needs_check).unwrap_or_default()
@@ -359,7 +360,7 @@ fn needs_initial_check(events: &[Event]) -> bool {
 
 /// The result of `phalanx lab`.
 #[derive(Clone, Debug)]
-pub struct Outcome {
+pub struct LabOutcome {
     /// The lab's report, as it is printed.
     pub text: String,
     /// True if the run [has passed](crate::Report::has_passed).
@@ -369,7 +370,7 @@ pub struct Outcome {
 /// Runs the lab with the given arguments.
 ///
 /// Call this while the process has only one thread, because it may re-execute the program in a user namespace.
-pub fn command(args: &LabArgs) -> Result<Outcome> {
+pub fn command(args: &LabArgs) -> Result<LabOutcome> {
     let report = prepare(args).and_then(run)?;
     if let Some((file, svg)) = args.picture.as_ref().zip(chart::draw(&report))
         && let Err(error) = std::fs::write(file, svg)
@@ -381,7 +382,7 @@ pub fn command(args: &LabArgs) -> Result<Outcome> {
     } else {
         report.to_string()
     };
-    Ok(Outcome { text: text + "\n", is_good: report.has_passed() })
+    Ok(LabOutcome { text: text + "\n", is_good: report.has_passed() })
 }
 
 /// Returns why a user namespace is not enough for this run, and what to do instead.
@@ -392,7 +393,7 @@ fn why_root_is_needed(options: &LabOptions, can_open_tun: bool) -> Option<String
         "with another seed".to_owned()
     };
     let decapsulates =
-        |service: &DrawnService| service.role == Role::OnMembers && service.method == Method::Gue;
+        |service: &DrawnService| service.role == ServiceKind::OnMembers && service.method == Method::Gue;
     let reason = if options.forwarder.is_in_kernel() {
         "BPF programs cannot be loaded from a user namespace"
     } else if options.uses_fabric() {
@@ -487,25 +488,25 @@ mod tests {
             let events = options(words).unwrap().events;
             events.iter().map(|event| event.action).collect::<Vec<_>>()
         };
-        let expected = [Action::AddBackend(None), Action::DrainBackend(1), Action::Kill(2)];
+        let expected = [LabAction::AddBackend(None), LabAction::DrainBackend(1), LabAction::Kill(2)];
         assert_eq!(actions(&[]), expected);
         assert_eq!(actions(&["--no-replication"]), expected, "the negative control runs the same scenario");
         assert_eq!(actions(&["--members", "1"]), expected[..2], "the only member is not killed");
-        let announced = [Action::Leave(3), Action::FailBackend(None), Action::MendBackend(None)];
+        let announced = [LabAction::Leave(3), LabAction::FailBackend(None), LabAction::MendBackend(None)];
         assert_eq!(actions(&["--topology", "bgp"]), [expected, announced].concat());
         for quiet in [&["--no-events"][..], &["--duration", "5s"], &["--direct"]] {
             assert!(actions(quiet).is_empty(), "{quiet:?}");
         }
-        assert_eq!(actions(&["--kill", "1@1s"]), [Action::Kill(1)]);
+        assert_eq!(actions(&["--kill", "1@1s"]), [LabAction::Kill(1)]);
     }
 
     #[test]
     fn upgrade_scenario_upgrades_all_members_and_downgrades_them() {
         let options = options(&["--upgrade-from", "old"]).unwrap();
         let actions: Vec<_> = options.events.iter().map(|event| event.action).collect();
-        let changes = [Action::AddBackend(None), Action::DrainBackend(1)];
+        let changes = [LabAction::AddBackend(None), LabAction::DrainBackend(1)];
         assert_eq!(actions[..2], changes, "so that connections deviate");
-        assert_eq!(actions[2..], [Action::Upgrade(None), Action::Downgrade(None)]);
+        assert_eq!(actions[2..], [LabAction::Upgrade(None), LabAction::Downgrade(None)]);
         assert_eq!((options.connections, options.idle), (2000, 500));
     }
 
@@ -514,16 +515,16 @@ mod tests {
         let options = options(&["--kill", "2@5s", "--add-backend", "1s"]).unwrap();
         assert_eq!(options.duration(), Duration::from_secs(15));
         assert_eq!(options.events.len(), 2);
-        assert_eq!(options.events[1].action, Action::Kill(2));
+        assert_eq!(options.events[1].action, LabAction::Kill(2));
     }
 
     #[test]
     fn each_service_change_has_a_flag() {
-        for change in ServiceChange::ALL {
+        for change in ServiceUpdate::ALL {
             let flag = format!("--{}", change.as_str().replace(' ', "-"));
             let options = options(&[&flag, "1s"]).unwrap();
-            assert_eq!(options.events[0].action, Action::ChangeServices(change));
-            let needs_check = matches!(change, ServiceChange::ChangeCheck | ServiceChange::RemoveCheck);
+            assert_eq!(options.events[0].action, LabAction::ChangeServices(change));
+            let needs_check = matches!(change, ServiceUpdate::ChangeCheck | ServiceUpdate::RemoveCheck);
             assert_eq!(options.health_checks, needs_check, "{flag}");
         }
         assert!(!options(&["--add-check", "1s", "--remove-check", "2s"]).unwrap().health_checks);
@@ -534,7 +535,7 @@ mod tests {
         for fault in crate::environment::Fault::all(2, 2) {
             let when = if fault.target().is_some() { "2@1s+3s" } else { "1s+3s" };
             let options = options(&[&format!("--{}", fault.name()), when]).unwrap();
-            assert_eq!(options.events[0].action, Action::Environment(fault, Duration::from_secs(3)));
+            assert_eq!(options.events[0].action, LabAction::Environment(fault, Duration::from_secs(3)));
             assert!(options.checks_problems);
         }
         assert!(options(&["--check-problems"]).unwrap().events.is_empty());

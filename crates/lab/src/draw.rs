@@ -17,7 +17,7 @@ pub(crate) use refusals::Refusals;
 pub use resources::{Resource, ResourceReport};
 pub(crate) use resources::{Usage, growth};
 pub(crate) use service::BALANCES;
-pub use service::{DrawnService, Role, ServiceReport};
+pub use service::{DrawnService, ServiceKind, ServiceReport};
 
 /// The members with IDs up to this one never restart, so that a leak accumulates in them. With mixed forwarders, one
 /// has tc and one raw sockets.
@@ -77,8 +77,8 @@ impl LabOptions {
         options.method = rng.pick(direct);
         let local = if options.is_routed() || rng.toss() { Method::Gue } else { Method::L2 };
         let stateless = rng.pick(direct).unwrap_or(Method::Gue);
-        let roles = direct.iter().chain(translating).map(|method| (Role::Tcp, *method));
-        let roles = roles.chain([(Role::OnMembers, local), (Role::StatelessUdp, stateless)]);
+        let roles = direct.iter().chain(translating).map(|method| (ServiceKind::Tcp, *method));
+        let roles = roles.chain([(ServiceKind::OnMembers, local), (ServiceKind::StatelessUdp, stateless)]);
         let draw = |(port, (role, method))| {
             let first_balance = rng.between(0, BALANCES.len() as u64 - 1) as u32;
             DrawnService { role, method, port, retries: RETRIES, first_balance }
@@ -130,7 +130,7 @@ mod tests {
     fn every_method_meets_every_way_to_balance() {
         let mut seen = BTreeSet::new();
         for options in draws() {
-            let tcp = options.drawn.iter().filter(|service| service.role == Role::Tcp);
+            let tcp = options.drawn.iter().filter(|service| service.role == ServiceKind::Tcp);
             seen.extend(tcp.map(|service| (service.name(), service.balance(&options, 0))));
         }
         assert_eq!(seen.len(), 5 * BALANCES.len());

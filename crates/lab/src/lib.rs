@@ -54,12 +54,12 @@ use std::io::Write as _;
 
 use anyhow::Result;
 
-pub use action::{Action, Event, Mistake};
-pub use command::{LabArgs, Outcome, command};
+pub use action::{LabAction, Mistake, ScheduledAction};
+pub use command::{LabArgs, LabOutcome, command};
 pub use options::LabOptions;
 pub use report::Report;
 pub use runner::Lab;
-pub use services::ServiceChange;
+pub use services::ServiceUpdate;
 pub use topology::{OwnerSite, Topology};
 
 /// Builds the network, runs the scenario and returns the report.

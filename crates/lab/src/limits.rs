@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use phalanx_flow::Method;
 use serde::{Serialize, Serializer};
 
-use crate::action::Action;
+use crate::action::LabAction;
 use crate::chaos::is_backend_change;
 use crate::resets::Sender;
-use crate::services::ServiceChange;
+use crate::services::ServiceUpdate;
 
 mod timeline;
 
@@ -182,7 +182,7 @@ impl Case<'_> {
     fn is_opened_before_merge(&self) -> bool {
         let Connection { handshake, broke_at, .. } = self.connection;
         let broke_as_it_healed = |fault: &Fault| {
-            let Action::Partition(_, length) = fault.action else { return false };
+            let LabAction::Partition(_, length) = fault.action else { return false };
             let healed = fault.applied.start + length..fault.applied.end + length;
             length > self.service.tolerated_partition
                 && overlap(&(fault.applied.start..healed.end + MERGE), handshake)
@@ -194,7 +194,7 @@ impl Case<'_> {
     fn is_stalled_by_restarts(&self) -> bool {
         let waited = self.connection.waited_from..self.connection.broke_at;
         let restarts = self.timeline.faults().filter(|fault| {
-            matches!(fault.action, Action::Restart(_) | Action::RestartWith(..))
+            matches!(fault.action, LabAction::Restart(_) | LabAction::RestartWith(..))
                 && lost_member(fault.action) == self.connection.server
                 && fault.is_in_force(&waited)
         });
@@ -240,7 +240,7 @@ impl Case<'_> {
         self.timeline.was_observed(Observation::Disagreement { member, port: self.service.port }, time)
     }
 
-    fn has_fault(&self, time: &Range<Instant>, is_of_kind: fn(Action) -> bool) -> bool {
+    fn has_fault(&self, time: &Range<Instant>, is_of_kind: fn(LabAction) -> bool) -> bool {
         self.timeline.faults().any(|fault| is_of_kind(fault.action) && fault.is_in_force(time))
     }
 }
@@ -250,47 +250,47 @@ fn overlap(one: &Range<Instant>, other: &Range<Instant>) -> bool {
 }
 
 /// Returns the member whose records an action puts out of its peers' reach without warning.
-const fn lost_member(action: Action) -> Option<u32> {
+const fn lost_member(action: LabAction) -> Option<u32> {
     match action {
-        Action::Kill(id)
-        | Action::Crash(id)
-        | Action::Restart(id)
-        | Action::RestartWith(_, id, _)
-        | Action::Pause(id, _)
-        | Action::Partition(id, _)
-        | Action::Split(id, _) => Some(id),
+        LabAction::Kill(id)
+        | LabAction::Crash(id)
+        | LabAction::Restart(id)
+        | LabAction::RestartWith(_, id, _)
+        | LabAction::Pause(id, _)
+        | LabAction::Partition(id, _)
+        | LabAction::Split(id, _) => Some(id),
         _ => None,
     }
 }
 
-const fn loses_members(action: Action) -> bool {
-    lost_member(action).is_some() || matches!(action, Action::CrashSite(_))
+const fn loses_members(action: LabAction) -> bool {
+    lost_member(action).is_some() || matches!(action, LabAction::CrashSite(_))
 }
 
-const fn changes_owners(action: Action) -> bool {
+const fn changes_owners(action: LabAction) -> bool {
     loses_members(action)
         || matches!(
             action,
-            Action::Join(_)
-                | Action::Leave(_)
-                | Action::Drain(_)
-                | Action::Undrain(_)
-                | Action::CutClientLink(..)
+            LabAction::Join(_)
+                | LabAction::Leave(_)
+                | LabAction::Drain(_)
+                | LabAction::Undrain(_)
+                | LabAction::CutClientLink(..)
         )
 }
 
-const fn cuts_sites(action: Action) -> bool {
-    matches!(action, Action::CutSite(..) | Action::MuteSite(..))
+const fn cuts_sites(action: LabAction) -> bool {
+    matches!(action, LabAction::CutSite(..) | LabAction::MuteSite(..))
 }
 
-const fn loses_packets(action: Action) -> bool {
+const fn loses_packets(action: LabAction) -> bool {
     loses_members(action)
         || cuts_sites(action)
-        || matches!(action, Action::Loss(..) | Action::CutClientLink(..))
+        || matches!(action, LabAction::Loss(..) | LabAction::CutClientLink(..))
 }
 
-const fn changes_backends(action: Action) -> bool {
-    is_backend_change(action) || matches!(action, Action::ChangeServices(ServiceChange::ChangeBalance))
+const fn changes_backends(action: LabAction) -> bool {
+    is_backend_change(action) || matches!(action, LabAction::ChangeServices(ServiceUpdate::ChangeBalance))
 }
 
 #[cfg(test)]

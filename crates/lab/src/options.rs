@@ -9,9 +9,9 @@ use anyhow::{Result, ensure};
 use phalanx_flow::Method;
 use phalanx_forwarder::ForwarderKind;
 
-use super::action::{Action, Event};
+use super::action::{LabAction, ScheduledAction};
 use super::draw::DrawnService;
-use super::services::Services;
+use super::services::LabServices;
 use super::topology::{INNER_MTU, OwnerSite, Topology, first_source, first_source_of_site};
 use super::{affinity, member};
 
@@ -112,7 +112,7 @@ pub struct LabOptions {
     /// Log level of the members.
     pub log_level: String,
     /// The changes and faults to apply to the cluster, in chronological order.
-    pub events: Vec<Event>,
+    pub events: Vec<ScheduledAction>,
     /// The seed of a chaos schedule, which replaces `events`.
     pub chaos: Option<u64>,
     /// Further services, which [`Self::with_draw`] has drawn.
@@ -292,7 +292,7 @@ impl LabOptions {
             !self.checks_problems
                 || !self.direct
                     && self.chaos.is_none()
-                    && self.events.iter().all(|event| matches!(event.action, Action::Environment(..))),
+                    && self.events.iter().all(|event| matches!(event.action, LabAction::Environment(..))),
             "the lab checks the members' problems only with faults of the environment, or without any event"
         );
         Ok(())
@@ -361,12 +361,12 @@ impl LabOptions {
     pub fn changes_services(&self) -> bool {
         self.chaos.is_some()
             || self.changes_catalog()
-            || self.events.iter().any(|event| matches!(event.action, Action::ChangeServices(_)))
+            || self.events.iter().any(|event| matches!(event.action, LabAction::ChangeServices(_)))
     }
 
     /// Returns true if the run makes random changes to the catalog.
     pub fn changes_catalog(&self) -> bool {
-        self.events.iter().any(|event| matches!(event.action, Action::ChangeCatalog(_)))
+        self.events.iter().any(|event| matches!(event.action, LabAction::ChangeCatalog(_)))
     }
 
     /// Returns true if the services are in the catalog.
@@ -375,12 +375,12 @@ impl LabOptions {
     }
 
     /// Returns the services at the start.
-    pub fn services(&self) -> Services {
-        Services::new(self.health_checks || self.uses_bgp() || self.uses_fabric())
+    pub fn services(&self) -> LabServices {
+        LabServices::new(self.health_checks || self.uses_bgp() || self.uses_fabric())
     }
 
     /// Returns the extra lines for each `[[service]]` section, including the health check of `services`.
-    pub fn service_lines(&self, services: &Services) -> String {
+    pub fn service_lines(&self, services: &LabServices) -> String {
         let withdraws =
             (self.uses_bgp() || self.uses_fabric() || self.uses_arp()) && services.check().is_some();
         let withdrawn = if withdraws { WITHDRAWN } else { "" };

@@ -134,14 +134,14 @@ impl Router {
 /// One router per site, simulating anycast. Client packets enter at their own site, or at the next site that has
 /// members if theirs has none.
 #[derive(Debug)]
-pub struct Routers {
+pub struct SiteRouters {
     sites: Vec<Router>,
     /// The next hop from each site to each other site.
     inter_site_hops: Vec<Vec<NextHop>>,
     rerouted: BTreeSet<usize>,
 }
 
-impl Routers {
+impl SiteRouters {
     /// Creates the routers of `world`, without next hops.
     pub fn new(world: &World, detect: Duration) -> Result<Self> {
         let sites = world.routers().map(|router| Router::new(router, world.service(), detect));

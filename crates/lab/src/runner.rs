@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, bail};
 use phalanx_flow::Method;
 use phalanx_forwarder::{BackendKey, ForwarderKind};
 
-use super::action::Action;
+use super::action::LabAction;
 use super::affinity::BackendChanges;
 use super::bird::{self, Birds};
 use super::bpffs::Pins;
@@ -21,10 +21,10 @@ use super::metrics::{Interest, Scraper};
 use super::network::{World, WorldOptions, client_address, next_hops};
 use super::report::EventReport;
 use super::resets::ResetLog;
-use super::router::Routers;
-use super::services::{Services, nat_port};
+use super::router::SiteRouters;
+use super::services::{LabServices, nat_port};
 use super::topology::GUE_PORT;
-use super::traffic::{Broken, Counts, Traffic};
+use super::traffic::{Broken, ConnectionTotals, LabTraffic};
 use super::{LabOptions, frr, privilege};
 
 use decapsulator::Decapsulator;
@@ -83,16 +83,16 @@ pub struct Lab {
     /// In the fabric topology, FRR does.
     frr: Option<frr::Daemons>,
     withdrawals: Vec<bgp::Withdrawal>,
-    traffic: Option<Traffic>,
+    traffic: Option<LabTraffic>,
     scraper: Scraper,
-    router: Routers,
+    router: SiteRouters,
     pins: Option<Pins>,
     directory: Directory,
     world: World,
     options: LabOptions,
     program: PathBuf,
     backends: Vec<BackendLine>,
-    services: Services,
+    services: LabServices,
     /// The number of requests so far that changed the catalog.
     catalog_edits: usize,
     resumes: Vec<(Instant, u32)>,
@@ -139,11 +139,11 @@ impl Lab {
         let mut highest = (options.members, options.backends);
         for event in &options.events {
             match event.action {
-                Action::Join(None) => highest.0 += 1,
-                Action::Join(Some(id)) => highest.0 = highest.0.max(id),
-                Action::AddBackend(None) => highest.1 += 1,
-                Action::AddBackend(Some(id)) => highest.1 = highest.1.max(id),
-                Action::ChangeCatalog(_) => highest.1 = highest.1.max(2 * options.backends),
+                LabAction::Join(None) => highest.0 += 1,
+                LabAction::Join(Some(id)) => highest.0 = highest.0.max(id),
+                LabAction::AddBackend(None) => highest.1 += 1,
+                LabAction::AddBackend(Some(id)) => highest.1 = highest.1.max(id),
+                LabAction::ChangeCatalog(_) => highest.1 = highest.1.max(2 * options.backends),
                 _ => {}
             }
         }
@@ -203,7 +203,7 @@ impl Lab {
         write_key(&directory.path.join("cluster.key"))?;
         let is_pinned = options.forwarder.is_in_kernel() && !options.direct;
         let pins = is_pinned.then(|| Pins::mount(&directory.path)).transpose()?;
-        let mut router = Routers::new(&world, options.router_detect)?;
+        let mut router = SiteRouters::new(&world, options.router_detect)?;
         let birds = options
             .uses_bgp()
             .then(|| Birds::start(&world, &directory.path, options.uses_member_bird()))
@@ -525,7 +525,7 @@ impl Lab {
         self.options.interrupt.load(Ordering::Relaxed)
     }
 
-    fn counts(&self) -> Counts {
+    fn counts(&self) -> ConnectionTotals {
         self.traffic.as_ref().map(|traffic| traffic.ledger().counts()).unwrap_or_default()
     }
 
@@ -544,12 +544,12 @@ impl Lab {
     }
 }
 
-fn start_servers(world: &World, options: &LabOptions) -> Result<Traffic> {
+fn start_servers(world: &World, options: &LabOptions) -> Result<LabTraffic> {
     let mut listeners = world.listeners()?;
     if options.changes_services() {
         listeners.extend(world.listeners_for_added_services()?);
     }
-    Traffic::new(listeners)
+    LabTraffic::new(listeners)
 }
 
 pub(crate) const fn method_name(method: Method) -> &'static str {

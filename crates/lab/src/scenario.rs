@@ -7,80 +7,80 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use serde::Deserialize;
 
-use super::action::{Action, Event, Mistake};
+use super::action::{LabAction, Mistake, ScheduledAction};
 use super::environment::{FAULT_LENGTH, Fault};
-use super::services::ServiceChange;
+use super::services::ServiceUpdate;
 
 /// The default length of a temporary fault.
 const DEFAULT_LENGTH: Duration = Duration::from_secs(5);
 
 /// The default scenario. It changes the backends, so that many connections are no longer on their hashed backend, and
 /// then kills a member. A stateless load balancer would break those connections.
-pub fn default_scenario(members: u32, backends: u32) -> Vec<Event> {
+pub fn default_scenario(members: u32, backends: u32) -> Vec<ScheduledAction> {
     /// The last member is never killed, and the last backend is never drained.
     const MIN_COUNT: u32 = 2;
-    let at = |seconds, action| Event { at: Duration::from_secs(seconds), action };
-    let mut events = vec![at(2, Action::AddBackend(None))];
+    let at = |seconds, action| ScheduledAction { at: Duration::from_secs(seconds), action };
+    let mut events = vec![at(2, LabAction::AddBackend(None))];
     if backends >= MIN_COUNT {
-        events.push(at(5, Action::DrainBackend(1)));
+        events.push(at(5, LabAction::DrainBackend(1)));
     }
     if members >= MIN_COUNT {
-        events.push(at(9, Action::Kill(2)));
+        events.push(at(9, LabAction::Kill(2)));
     }
     events
 }
 
 /// The default scenario for the BGP topology. One member is killed, another leaves, and then the service has no healthy
 /// backend for a while.
-pub fn bgp_scenario(members: u32, backends: u32) -> Vec<Event> {
+pub fn bgp_scenario(members: u32, backends: u32) -> Vec<ScheduledAction> {
     /// One member is killed, one leaves, and one must keep serving.
     const MIN_COUNT: u32 = 3;
-    let at = |seconds, action| Event { at: Duration::from_secs(seconds), action };
+    let at = |seconds, action| ScheduledAction { at: Duration::from_secs(seconds), action };
     let mut events = default_scenario(members, backends);
     if members >= MIN_COUNT {
-        events.push(at(14, Action::Leave(3)));
+        events.push(at(14, LabAction::Leave(3)));
     }
-    events.extend([at(19, Action::FailBackend(None)), at(25, Action::MendBackend(None))]);
+    events.extend([at(19, LabAction::FailBackend(None)), at(25, LabAction::MendBackend(None))]);
     events
 }
 
 /// The default scenario for the BGP topology with three sites or more, of two members or more each. A member is killed,
 /// another hangs, a router restarts, a site is drained for a while, and a site is lost.
-pub fn anycast_scenario(backends: u32) -> Vec<Event> {
-    let at = |seconds, action| Event { at: Duration::from_secs(seconds), action };
+pub fn anycast_scenario(backends: u32) -> Vec<ScheduledAction> {
+    let at = |seconds, action| ScheduledAction { at: Duration::from_secs(seconds), action };
     let mut events = default_scenario(2, backends);
     events.extend([
-        at(17, Action::Pause(3, DEFAULT_LENGTH)),
-        at(31, Action::RestartRouter(1)),
-        at(39, Action::DrainSite(1, 2 * DEFAULT_LENGTH)),
-        at(57, Action::CrashSite(3)),
+        at(17, LabAction::Pause(3, DEFAULT_LENGTH)),
+        at(31, LabAction::RestartRouter(1)),
+        at(39, LabAction::DrainSite(1, 2 * DEFAULT_LENGTH)),
+        at(57, LabAction::CrashSite(3)),
     ]);
     events
 }
 
 /// The default scenario for the fabric topology. A router loses its upstream, an uplink is shut, and a router hangs.
 /// With several sites, one is drained before that.
-pub fn fabric_scenario(sites: u32, backends: u32) -> Vec<Event> {
-    let at = |seconds, action| Event { at: Duration::from_secs(seconds), action };
+pub fn fabric_scenario(sites: u32, backends: u32) -> Vec<ScheduledAction> {
+    let at = |seconds, action| ScheduledAction { at: Duration::from_secs(seconds), action };
     let mut events = default_scenario(1, backends);
     let mut start = 9;
     if sites > 1 {
-        events.push(at(start, Action::DrainSite(2, 4 * DEFAULT_LENGTH)));
+        events.push(at(start, LabAction::DrainSite(2, 4 * DEFAULT_LENGTH)));
         start += 25;
     }
     events.extend([
-        at(start, Action::CutUpstream(2, DEFAULT_LENGTH)),
-        at(start + 12, Action::ShutUplink(1, DEFAULT_LENGTH)),
-        at(start + 24, Action::HangRouter(1, DEFAULT_LENGTH)),
+        at(start, LabAction::CutUpstream(2, DEFAULT_LENGTH)),
+        at(start + 12, LabAction::ShutUplink(1, DEFAULT_LENGTH)),
+        at(start + 24, LabAction::HangRouter(1, DEFAULT_LENGTH)),
     ]);
     events
 }
 
 /// The default scenario for `--upgrade-from`. It changes the backends, upgrades every member, and then downgrades each.
-pub fn upgrade_scenario(backends: u32) -> Vec<Event> {
+pub fn upgrade_scenario(backends: u32) -> Vec<ScheduledAction> {
     let mut events = default_scenario(1, backends);
-    let at = |seconds, action| Event { at: Duration::from_secs(seconds), action };
-    events.extend([at(9, Action::Upgrade(None)), at(12, Action::Downgrade(None))]);
+    let at = |seconds, action| ScheduledAction { at: Duration::from_secs(seconds), action };
+    events.extend([at(9, LabAction::Upgrade(None)), at(12, LabAction::Downgrade(None))]);
     events
 }
 
@@ -304,7 +304,7 @@ pub struct ScenarioArgs {
 
 impl ScenarioArgs {
     /// Returns the events in chronological order.
-    pub fn events(&self) -> Result<Vec<Event>> {
+    pub fn events(&self) -> Result<Vec<ScheduledAction>> {
         let lists: [(&str, &[When]); _] = [
             ("kill", &self.kill),
             ("crash", &self.crash),
@@ -393,7 +393,7 @@ const TEMPORARY_EVENTS: [&str; 14] = [
     "firewall",
 ];
 
-fn event(name: &str, when: When) -> Result<Event> {
+fn event(name: &str, when: When) -> Result<ScheduledAction> {
     let target = when
         .target
         .with_context(|| format!("{name} needs a target: write its number before the time, as in 2@5s"));
@@ -403,9 +403,9 @@ fn event(name: &str, when: When) -> Result<Event> {
             Fault::FilterSources(_) => Fault::FilterSources(when.target),
             other => target.map(|_| other)?,
         };
-        return Ok(Event {
+        return Ok(ScheduledAction {
             at: when.at,
-            action: Action::Environment(fault, when.length.unwrap_or(FAULT_LENGTH)),
+            action: LabAction::Environment(fault, when.length.unwrap_or(FAULT_LENGTH)),
         });
     }
     if when.length.is_some() && !TEMPORARY_EVENTS.contains(&name) {
@@ -414,50 +414,50 @@ fn event(name: &str, when: When) -> Result<Event> {
             TEMPORARY_EVENTS.join(", ")
         );
     }
-    if let Some(change) = ServiceChange::ALL.into_iter().find(|it| it.as_str().replace(' ', "-") == name) {
+    if let Some(change) = ServiceUpdate::ALL.into_iter().find(|it| it.as_str().replace(' ', "-") == name) {
         if when.target.is_some() {
             bail!("{name} takes no target: give only the time, as in 5s");
         }
-        return Ok(Event { at: when.at, action: Action::ChangeServices(change) });
+        return Ok(ScheduledAction { at: when.at, action: LabAction::ChangeServices(change) });
     }
     let length = when.length.unwrap_or(DEFAULT_LENGTH);
     let action = match name {
-        "kill" => Action::Kill(target?),
-        "crash" => Action::Crash(target?),
-        "pause" => Action::Pause(target?, length),
-        "join" => Action::Join(when.target),
-        "leave" => Action::Leave(target?),
-        "restart" => Action::Restart(target?),
-        "wrong-key" => Action::RestartWith(Mistake::WrongKey, target?, length),
-        "firewall" => Action::RestartWith(Mistake::Firewall, target?, length),
-        "upgrade" => Action::Upgrade(when.target),
-        "downgrade" => Action::Downgrade(when.target),
-        "add-backend" => Action::AddBackend(when.target),
-        "drain-backend" => Action::DrainBackend(target?),
-        "crash-backend" => Action::CrashBackend(target?),
-        "reload" => Action::Reload(when.target),
-        "enter" => Action::Enter(when.target),
-        "partition" => Action::Partition(target?, length),
-        "split" => Action::Split(target?, length),
+        "kill" => LabAction::Kill(target?),
+        "crash" => LabAction::Crash(target?),
+        "pause" => LabAction::Pause(target?, length),
+        "join" => LabAction::Join(when.target),
+        "leave" => LabAction::Leave(target?),
+        "restart" => LabAction::Restart(target?),
+        "wrong-key" => LabAction::RestartWith(Mistake::WrongKey, target?, length),
+        "firewall" => LabAction::RestartWith(Mistake::Firewall, target?, length),
+        "upgrade" => LabAction::Upgrade(when.target),
+        "downgrade" => LabAction::Downgrade(when.target),
+        "add-backend" => LabAction::AddBackend(when.target),
+        "drain-backend" => LabAction::DrainBackend(target?),
+        "crash-backend" => LabAction::CrashBackend(target?),
+        "reload" => LabAction::Reload(when.target),
+        "enter" => LabAction::Enter(when.target),
+        "partition" => LabAction::Partition(target?, length),
+        "split" => LabAction::Split(target?, length),
         "loss" => match target? {
-            share @ 1..=100 => Action::Loss(share, length),
+            share @ 1..=100 => LabAction::Loss(share, length),
             share => bail!("loss must be a percentage from 1 to 100, not {share}"),
         },
-        "drain" => Action::Drain(target?),
-        "undrain" => Action::Undrain(target?),
-        "fail-backend" => Action::FailBackend(when.target),
-        "mend-backend" => Action::MendBackend(when.target),
-        "cut-sites" => Action::CutSite(target?, length),
-        "mute-site" => Action::MuteSite(target?, length),
-        "crash-site" => Action::CrashSite(target?),
-        "drain-site" => Action::DrainSite(target?, length),
-        "restart-router" => Action::RestartRouter(target?),
-        "hang-router" => Action::HangRouter(target?, length),
-        "cut-upstream" => Action::CutUpstream(target?, length),
-        "shut-uplink" => Action::ShutUplink(target?, length),
-        "reroute" => Action::Reroute(target?, length),
-        "cut-client-link" => Action::CutClientLink(when.target, length),
-        "change-catalog" => Action::ChangeCatalog(target?),
+        "drain" => LabAction::Drain(target?),
+        "undrain" => LabAction::Undrain(target?),
+        "fail-backend" => LabAction::FailBackend(when.target),
+        "mend-backend" => LabAction::MendBackend(when.target),
+        "cut-sites" => LabAction::CutSite(target?, length),
+        "mute-site" => LabAction::MuteSite(target?, length),
+        "crash-site" => LabAction::CrashSite(target?),
+        "drain-site" => LabAction::DrainSite(target?, length),
+        "restart-router" => LabAction::RestartRouter(target?),
+        "hang-router" => LabAction::HangRouter(target?, length),
+        "cut-upstream" => LabAction::CutUpstream(target?, length),
+        "shut-uplink" => LabAction::ShutUplink(target?, length),
+        "reroute" => LabAction::Reroute(target?, length),
+        "cut-client-link" => LabAction::CutClientLink(when.target, length),
+        "change-catalog" => LabAction::ChangeCatalog(target?),
         _ => bail!(
             "unknown event {name:?}: expected kill, crash, pause, join, leave, restart, wrong-key, firewall, \
              upgrade, downgrade, add-backend, \
@@ -468,7 +468,7 @@ fn event(name: &str, when: When) -> Result<Event> {
              environment such as filter-sources"
         ),
     };
-    Ok(Event { at: when.at, action })
+    Ok(ScheduledAction { at: when.at, action })
 }
 
 /// A scenario file: a list of `[[event]]` with `at`, `do`, and where needed `target` and `for`.
@@ -491,13 +491,13 @@ struct FileEvent {
 }
 
 /// Reads a scenario file and returns its events in chronological order.
-pub fn read(path: &Path) -> Result<Vec<Event>> {
+pub fn read(path: &Path) -> Result<Vec<ScheduledAction>> {
     let text = std::fs::read_to_string(path)
         .with_context(|| format!("cannot read the scenario {}", path.display()))?;
     parse(&text).with_context(|| format!("invalid scenario {}", path.display()))
 }
 
-fn parse(text: &str) -> Result<Vec<Event>> {
+fn parse(text: &str) -> Result<Vec<ScheduledAction>> {
     let file: File = toml::from_str(text)?;
     let mut events = file
         .event
@@ -537,7 +537,7 @@ mod tests {
             ..ScenarioArgs::default()
         };
         assert_eq!(file, arguments.events().unwrap());
-        assert_eq!(file[0].action, Action::AddBackend(None), "earlier events come first");
+        assert_eq!(file[0].action, LabAction::AddBackend(None), "earlier events come first");
     }
 
     #[test]

@@ -15,7 +15,7 @@ const NAT_PORT: u16 = 8080;
 
 /// A change of the services. The lab rolls it out by reloading one member after another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ServiceChange {
+pub enum ServiceUpdate {
     /// Adds a service on a new VIP.
     AddVip,
     /// Adds a service on a new port of the VIP in use.
@@ -36,7 +36,7 @@ pub enum ServiceChange {
     ChangeBalance,
 }
 
-impl ServiceChange {
+impl ServiceUpdate {
     /// The changes that need no drawn services.
     pub const ALL: [Self; 8] = [
         Self::AddVip,
@@ -76,7 +76,7 @@ pub enum OnFailure {
 
 /// The configured services. All of them have the same backends and the same health check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Services {
+pub struct LabServices {
     has_added_vip: bool,
     has_added_port: bool,
     renames: u32,
@@ -85,31 +85,31 @@ pub struct Services {
     balance_changes: u32,
 }
 
-impl Services {
+impl LabServices {
     /// Returns the initial configuration: one service, with or without a health check.
     pub fn new(has_check: bool) -> Self {
         Self { check: has_check.then_some(OnFailure::Keep), ..Self::default() }
     }
 
     /// Returns the configuration after a change, or an error if the change would have no effect.
-    pub fn after(mut self, change: ServiceChange) -> Result<Self> {
+    pub fn after(mut self, change: ServiceUpdate) -> Result<Self> {
         let before = self;
         match change {
-            ServiceChange::AddVip => self.has_added_vip = true,
-            ServiceChange::AddPort => self.has_added_port = true,
-            ServiceChange::RemoveServices => {
+            ServiceUpdate::AddVip => self.has_added_vip = true,
+            ServiceUpdate::AddPort => self.has_added_port = true,
+            ServiceUpdate::RemoveServices => {
                 ensure!(self.has_added_vip || self.has_added_port, "no service has been added");
                 (self.has_added_vip, self.has_added_port) = (false, false);
             }
-            ServiceChange::Rename => self.renames += 1,
-            ServiceChange::ChangeBalance => self.balance_changes += 1,
-            ServiceChange::AddCheck => self.check = Some(OnFailure::Keep),
-            ServiceChange::AddResetCheck => self.check = Some(OnFailure::Reset),
-            ServiceChange::ChangeCheck => {
+            ServiceUpdate::Rename => self.renames += 1,
+            ServiceUpdate::ChangeBalance => self.balance_changes += 1,
+            ServiceUpdate::AddCheck => self.check = Some(OnFailure::Keep),
+            ServiceUpdate::AddResetCheck => self.check = Some(OnFailure::Reset),
+            ServiceUpdate::ChangeCheck => {
                 ensure!(self.check.is_some(), "the service has no health check");
                 self.check_changes += 1;
             }
-            ServiceChange::RemoveCheck => {
+            ServiceUpdate::RemoveCheck => {
                 ensure!(self.check.is_some(), "the service has no health check");
                 self.check = None;
             }
@@ -174,9 +174,10 @@ mod tests {
     #[test]
     fn every_change_alters_the_configuration() {
         let target = "192.0.2.1:80".parse().unwrap();
-        let rendered = |services: Services| (services.name(), services.added(target), services.check_lines());
-        let mut services = Services::new(false);
-        for change in ServiceChange::ALL {
+        let rendered =
+            |services: LabServices| (services.name(), services.added(target), services.check_lines());
+        let mut services = LabServices::new(false);
+        for change in ServiceUpdate::ALL {
             let next = services.after(change).unwrap();
             assert_ne!(rendered(next), rendered(services), "{change:?}");
             services = next;
@@ -187,11 +188,11 @@ mod tests {
     #[test]
     fn change_without_effect_is_rejected() {
         for (services, change, reason) in [
-            (Services::new(false), ServiceChange::RemoveServices, "no service"),
-            (Services::new(false), ServiceChange::ChangeCheck, "no health check"),
-            (Services::new(false), ServiceChange::RemoveCheck, "no health check"),
-            (Services::new(true), ServiceChange::AddCheck, "already"),
-            (Services::new(true).after(ServiceChange::AddVip).unwrap(), ServiceChange::AddVip, "already"),
+            (LabServices::new(false), ServiceUpdate::RemoveServices, "no service"),
+            (LabServices::new(false), ServiceUpdate::ChangeCheck, "no health check"),
+            (LabServices::new(false), ServiceUpdate::RemoveCheck, "no health check"),
+            (LabServices::new(true), ServiceUpdate::AddCheck, "already"),
+            (LabServices::new(true).after(ServiceUpdate::AddVip).unwrap(), ServiceUpdate::AddVip, "already"),
         ] {
             let error = services.after(change).unwrap_err().to_string();
             assert!(error.contains(reason), "{change:?}: {error}");

@@ -42,7 +42,7 @@ const MAX_DATAGRAMS: usize = 4096;
 
 /// The changes since the previous call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Changes {
+pub struct NetworkChanges {
     /// An interface was added or removed, or changed its state, name, MTU or MAC address.
     pub links: bool,
     /// An address was added or removed.
@@ -55,7 +55,7 @@ pub struct Changes {
     pub overrun: bool,
 }
 
-impl Changes {
+impl NetworkChanges {
     /// Whether anything changed.
     pub fn any(&self) -> bool {
         self.links || self.addresses || self.routes || self.overrun || !self.neighbours.is_empty()
@@ -166,7 +166,7 @@ impl Monitor {
     /// Waits for a change or a wake-up, at most for `timeout`, and returns the changes.
     ///
     /// If messages were lost to an overflow, everything counts as changed.
-    pub fn wait(&mut self, timeout: Duration) -> Result<Changes> {
+    pub fn wait(&mut self, timeout: Duration) -> Result<NetworkChanges> {
         let error =
             |source| Error::Socket { operation: "subscribe to rtnetlink notifications".to_owned(), source };
         self.waker.wait(&[self.socket.as_fd()], timeout).map_err(error)?;
@@ -174,15 +174,15 @@ impl Monitor {
     }
 
     /// Returns the changes since the previous call, without waiting.
-    pub fn poll(&mut self) -> Result<Changes> {
+    pub fn poll(&mut self) -> Result<NetworkChanges> {
         self.drain().map_err(|source| Error::Socket {
             operation: "subscribe to rtnetlink notifications".to_owned(),
             source,
         })
     }
 
-    fn drain(&mut self) -> io::Result<Changes> {
-        let mut changes = Changes::default();
+    fn drain(&mut self) -> io::Result<NetworkChanges> {
+        let mut changes = NetworkChanges::default();
         let mut buffer = [0; 32 * 1024];
         for _ in 0..MAX_DATAGRAMS {
             match self.socket.recv(&mut &mut buffer[..], 0) {
@@ -208,7 +208,7 @@ impl AsFd for Monitor {
 }
 
 /// Adds a datagram's messages to `changes`. Neighbour messages are parsed, and of all others only the type is read.
-fn record_changes(mut datagram: &[u8], changes: &mut Changes) {
+fn record_changes(mut datagram: &[u8], changes: &mut NetworkChanges) {
     while let [a, b, c, d, e, f, ..] = *datagram {
         let length = u32::from_ne_bytes([a, b, c, d]) as usize;
         match u16::from_ne_bytes([e, f]) {
@@ -258,9 +258,9 @@ mod tests {
 
     #[test]
     fn every_message_of_a_datagram_is_recorded() {
-        let mut changes = Changes::default();
+        let mut changes = NetworkChanges::default();
         record_changes(&[message(24, 16), message(20, 16)].concat(), &mut changes);
-        assert_eq!(changes, Changes { routes: true, addresses: true, ..Changes::default() });
+        assert_eq!(changes, NetworkChanges { routes: true, addresses: true, ..NetworkChanges::default() });
     }
 
     #[test]
@@ -268,7 +268,7 @@ mod tests {
         for (kind, changed) in
             [(24, true), (32, true), (33, true), (104, true), (105, true), (16, false), (36, false)]
         {
-            let mut changes = Changes::default();
+            let mut changes = NetworkChanges::default();
             record_changes(&message(kind, 16), &mut changes);
             assert_eq!(changes.routes, changed, "{kind}");
         }
@@ -276,7 +276,7 @@ mod tests {
 
     #[test]
     fn neighbour_is_reported_in_its_latest_state() {
-        let mut changes = Changes::default();
+        let mut changes = NetworkChanges::default();
         let update = message_of("10.0.0.9", Reachability::Reachable);
         record_changes(&serialize(RouteNetlinkMessage::NewNeighbour(update.clone()), 0, 0), &mut changes);
         let [neighbour] = changes.neighbours.values().copied().collect::<Vec<_>>()[..] else {
@@ -294,12 +294,12 @@ mod tests {
     #[test]
     fn invalid_length_ends_the_datagram() {
         for length in [0, 3, 15, 17, u32::MAX - 3] {
-            let mut changes = Changes::default();
+            let mut changes = NetworkChanges::default();
             record_changes(&[message(16, length), message(20, 16)].concat(), &mut changes);
             assert!(changes.links, "{length}");
             assert!(!changes.addresses, "{length}");
         }
-        let mut changes = Changes::default();
+        let mut changes = NetworkChanges::default();
         record_changes(&[1, 2, 3], &mut changes);
         record_changes(&message(28, 4000), &mut changes);
         assert!(!changes.any());

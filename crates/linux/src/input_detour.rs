@@ -19,7 +19,7 @@ use crate::nftables::{
     bitwise, compare, compare_mac, constant, duplicate_to, family_and_octets, is_in, is_not_in, jump, meta,
     payload, store_mark, translate, transparent_proxy, verdict,
 };
-use crate::{Family, LOOPBACK, Mac, Ports, Result};
+use crate::{AddressPorts, Family, LOOPBACK, Mac, Result};
 
 /// The priorities before and after all of the host's chains. Connection tracking confirms an IPv6 entry at `LAST + 1`.
 const FIRST: i32 = i32::MIN + 1;
@@ -59,9 +59,9 @@ pub struct DetourRules {
     /// Where the packets arrive.
     pub entrances: Vec<Entrance>,
     /// The packets' destinations.
-    pub ports: Vec<Ports>,
+    pub ports: Vec<AddressPorts>,
     /// Exceptions from the ranges among `ports`.
-    pub exempt_ports: Vec<Ports>,
+    pub exempt_ports: Vec<AddressPorts>,
     /// The senders whose frames to `served` take no detour.
     pub senders: Vec<Mac>,
     /// The addresses at which this host has a server for those senders.
@@ -178,8 +178,8 @@ fn tables(name: &str) -> [(Family, OwnedTable); 2] {
 }
 
 fn sets(family: Family, rules: &DetourRules) -> Vec<Set> {
-    let port_set = |name, ports: &[Ports]| {
-        let key = |ports: &Ports| {
+    let port_set = |name, ports: &[AddressPorts]| {
+        let key = |ports: &AddressPorts| {
             let [high, low] = ports.range.start().to_be_bytes();
             [&family_and_octets(ports.address).1[..], &[ports.protocol, 0, 0, 0, high, low, 0, 0]].concat()
         };
@@ -290,7 +290,7 @@ fn port_selection(family: Family, rules: &DetourRules) -> Vec<Vec<Expression>> {
         if of_family(family, ports).any(|ports| ports.range.len() == 1) {
             selection.push(vec![destination(family), protocol, port, is_in(set), verdict(code)]);
         }
-        for Ports { address, protocol, range } in
+        for AddressPorts { address, protocol, range } in
             of_family(family, ports).filter(|ports| ports.range.len() > 1)
         {
             selection.push(vec![
@@ -419,7 +419,7 @@ fn destination(family: Family) -> Expression {
     payload(NFT_PAYLOAD_NETWORK_HEADER, if family == Family::V4 { 16 } else { 24 }, address_bytes(family))
 }
 
-fn of_family(family: Family, ports: &[Ports]) -> impl Iterator<Item = &Ports> {
+fn of_family(family: Family, ports: &[AddressPorts]) -> impl Iterator<Item = &AddressPorts> {
     ports.iter().filter(move |ports| Family::of(ports.address) == family)
 }
 

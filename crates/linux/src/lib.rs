@@ -47,7 +47,7 @@ mod xdp_features;
 
 pub use address::Address;
 pub use bridge_netfilter::bridges_call_netfilter;
-pub use change_monitor::{Changes, Monitor, Waker};
+pub use change_monitor::{Monitor, NetworkChanges, Waker};
 pub use classic_bpf::BpfInstruction;
 pub use default_route::remote_addresses;
 pub use discovery::{DiscoveryPacket, DiscoverySocket};
@@ -67,11 +67,13 @@ pub use nic_offloads::{
     switch_offloads_off,
 };
 pub use packet_socket::{EthernetSocket, capture_ipv4, capture_sent_resets};
-pub use route::{Family, Hop, KERNEL, LOCAL_TABLE, Lookup, MAIN_TABLE, NextHop, Route, RouteKind, STATIC};
+pub use route::{
+    Family, KERNEL, LOCAL_TABLE, Lookup, MAIN_TABLE, NextHop, ResolvedRoute, Route, RouteKind, STATIC,
+};
 pub use route_probe::lacks_route;
 pub use routed_sender::{RoutedLink, RoutedSender};
 pub use routing_rule::{BlackholeRule, ListedRule, Rule, RuleTag};
-pub use sender_filter::{Ports, SenderFilter, SenderRules};
+pub use sender_filter::{AddressPorts, SenderFilter, SenderRules};
 pub use socket::Netlink;
 pub use socket_option::{set_option, set_receive_buffer, set_send_buffer};
 pub use stacked_interfaces::{bond_port_macs, nics, stack};

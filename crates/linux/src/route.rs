@@ -168,7 +168,7 @@ impl Lookup {
 
 /// The result of a route lookup: how the kernel would send the packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Hop {
+pub struct ResolvedRoute {
     /// The egress interface, which is loopback if the packet is for this host.
     pub index: u32,
     /// The router to send the packet to, or `None` if the destination is directly connected.
@@ -220,7 +220,7 @@ impl Netlink {
     }
 
     /// Looks up how the kernel would send a packet now (`ip route get`).
-    pub fn lookup(&mut self, lookup: &Lookup) -> Result<Hop> {
+    pub fn lookup(&mut self, lookup: &Lookup) -> Result<ResolvedRoute> {
         let operation = || format!("find the next hop to {}", lookup.destination);
         let replies = self.request(&operation, RouteNetlinkMessage::GetRoute(lookup_message(lookup)), 0)?;
         replies.into_iter().find_map(hop_of).ok_or_else(|| Error::Answer {
@@ -416,10 +416,15 @@ fn hop_from_kernel(hop: &RouteNextHop) -> NextHop {
     }
 }
 
-fn hop_of(message: RouteNetlinkMessage) -> Option<Hop> {
+fn hop_of(message: RouteNetlinkMessage) -> Option<ResolvedRoute> {
     let RouteNetlinkMessage::NewRoute(message) = message else { return None };
-    let mut hop =
-        Hop { index: 0, gateway: None, source: None, mtu: None, kind: kind_of(message.header.kind) };
+    let mut hop = ResolvedRoute {
+        index: 0,
+        gateway: None,
+        source: None,
+        mtu: None,
+        kind: kind_of(message.header.kind),
+    };
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Oif(index) => hop.index = *index,

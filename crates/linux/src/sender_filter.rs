@@ -14,7 +14,7 @@ const PRIORITY: i32 = -310;
 
 /// Ports of one address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ports {
+pub struct AddressPorts {
     /// The destination address.
     pub address: IpAddr,
     /// The IP protocol number of TCP or UDP.
@@ -31,7 +31,7 @@ pub struct SenderRules {
     /// Those of the interfaces that are bridges. The filter also hides their frames from connection tracking and NAT.
     pub bridges: Vec<(u32, Mac)>,
     /// It drops the frames to these ports.
-    pub ports: Vec<Ports>,
+    pub ports: Vec<AddressPorts>,
     /// The frames of these senders pass.
     pub senders: Vec<Mac>,
 }
@@ -82,7 +82,7 @@ fn rules(wanted: &SenderRules, interfaces: &[(u32, Mac)], action: &Expression) -
     };
     let mut rules: Vec<_> = wanted.senders.iter().map(accept).collect();
     for (index, mac) in interfaces {
-        for Ports { address, protocol, range } in &wanted.ports {
+        for AddressPorts { address, protocol, range } in &wanted.ports {
             let mut rule = has_destination(*address);
             rule.extend(arrives_on(*index));
             rule.extend(compare_mac(DESTINATION_MAC, libc::NFT_CMP_EQ, *mac));

@@ -5,7 +5,8 @@ use std::{fmt, net::SocketAddr, time::Duration};
 use phalanx_flow::{MemberId, member::Liveness};
 
 use crate::{
-    config::SharedField, digest::Digest, echoes::TIMEOUT as ECHO_TIMEOUT, item::MemberState, wire::Refusal,
+    config::SharedField, digest::Digest, echoes::TIMEOUT as ECHO_TIMEOUT, item::MemberState,
+    wire::JoinRefusal,
 };
 
 /// An encrypted datagram to send.
@@ -47,12 +48,12 @@ pub enum Event {
     StateChanged(MemberState),
     /// The peers have been notified that this member left. No further output follows.
     Left,
-    /// A peer has refused to let this member join. [`Refusal::message`] explains the cause to the operator.
+    /// A peer has refused to let this member join. [`JoinRefusal::message`] explains the cause to the operator.
     Refused {
         /// The refusing member.
         by: MemberId,
         /// The cause.
-        reason: Refusal,
+        reason: JoinRefusal,
     },
     /// A warning for the operator.
     Warning(Warning),

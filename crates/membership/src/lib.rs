@@ -42,4 +42,4 @@ pub use item::{
 pub use membership::{Directory, DirectoryEvent, GossipPath, Input, JoinWait, Membership};
 pub use release::Release;
 pub use view::{MemberView, View};
-pub use wire::{PushPullError, Refusal};
+pub use wire::{JoinRefusal, PushPullError};

@@ -92,7 +92,7 @@ fn contact_messages_keep_their_bytes() {
     for message in [
         Contact::Hello(greeting.clone()),
         Contact::Welcome(Greeting { state: MemberState::Joining, you: None, ..greeting }),
-        refused(Refusal::IdInUse(address(3))),
+        refused(JoinRefusal::IdInUse(address(3))),
         Contact::State(vec![vec![1, 2]]),
         Contact::Stale { newest: 300 },
         Contact::Suspected(Member::new(identity(1), 5, State::Suspect)),
@@ -111,7 +111,7 @@ fn contact_messages_keep_their_bytes() {
     }
     use SharedField::{BackupSite, Backups, HandoffPort, HashSeed, Release, Rows, Scoring, Timing};
     let fields = [HashSeed, Scoring, Rows, Release, Timing, BackupSite, HandoffPort, Backups];
-    assert_message("differences", &fields.map(Refusal::Differs));
+    assert_message("differences", &fields.map(JoinRefusal::Differs));
 }
 
 #[test]

@@ -70,7 +70,7 @@ pub(crate) enum Contact {
         nonce: u64,
         #[serde(with = "member_id")]
         by: MemberId,
-        reason: Refusal,
+        reason: JoinRefusal,
     },
     /// As many known items as fit, sent to a joiner.
     State(Vec<Vec<u8>>),
@@ -84,14 +84,14 @@ pub(crate) enum Contact {
 
 /// The reason why a member cannot join.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Refusal {
+pub enum JoinRefusal {
     /// It differs in a setting that must be equal on all members.
     Differs(SharedField),
     /// A live member at another address has the same ID.
     IdInUse(SocketAddr),
 }
 
-impl Refusal {
+impl JoinRefusal {
     /// Returns a message for the refused member's operator, with the cause and the remedy.
     pub fn message(self, by: impl std::fmt::Display) -> String {
         match self {

@@ -96,7 +96,7 @@ pub enum Command {
     },
     /// The commands that talk to a daemon.
     #[command(flatten)]
-    Operator(Box<phalanx_commands::Command>),
+    Operator(Box<phalanx_commands::OperatorCommand>),
     /// Run a test cluster in network namespaces, inject faults under real traffic, and count broken connections.
     #[cfg(feature = "lab")]
     Lab(Box<lab::LabArgs>),

@@ -11,8 +11,8 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use ipnet::IpNet;
 use phalanx_config::{ForwardingMethod, System, counted, keys, printable};
 use phalanx_import::{
-    Disk, Files as _, FirewallMark, Input, MAX_BYTES, Options, Previous, SecretFile, configuration_files,
-    read_limited,
+    Disk, Files as _, FirewallMark, ImportSource, MAX_BYTES, Options, PreviousKind, SecretFile,
+    configuration_files, read_limited,
 };
 
 use crate::check::FASTER_FORWARDER;
@@ -103,7 +103,7 @@ fn import(args: ImportArgs) -> Result<String, String> {
         route_table: args.route_table,
         previous: args
             .previous
-            .map(|address| Previous { address: address.to_canonical(), method: args.previous_method }),
+            .map(|address| PreviousKind { address: address.to_canonical(), method: args.previous_method }),
         marks: args.fwmark,
         config_id: args.config_id.unwrap_or_else(short_host_name),
         services_only: args.services_only || args.site.is_some(),
@@ -119,7 +119,8 @@ fn import(args: ImportArgs) -> Result<String, String> {
         listeners: phalanx_host::open_sockets::listeners(),
         report_progress: Some(print_error),
     };
-    let inputs: Vec<Input<'_>> = files.iter().map(|(path, bytes)| Input { path, bytes }).collect();
+    let inputs: Vec<ImportSource<'_>> =
+        files.iter().map(|(path, bytes)| ImportSource { path, bytes }).collect();
     let outcome = phalanx_import::import_all(&inputs, &options, &Disk, &System::default());
     for note in &outcome.notes {
         print_error(&note.to_string());

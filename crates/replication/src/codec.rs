@@ -144,7 +144,7 @@ impl Item {
 
 /// The reason why the receiver did not apply an item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Refusal {
+pub enum ItemRefusal {
     /// The receiver's flow table is full.
     Full,
     /// The receiver cannot reach the backend.
@@ -159,14 +159,14 @@ pub enum Signal {
         /// The batch's [`Frame::Batch::seq`].
         seq: u64,
         /// Items that were not applied, by index in the batch.
-        refused: Vec<(u16, Refusal)>,
+        refused: Vec<(u16, ItemRefusal)>,
     },
     /// The receiver has applied this chunk of a transfer table to its forwarder.
     ChunkAck {
         /// The chunk's [`Frame::Chunk::id`].
         id: u64,
         /// Records that were not applied, by index in the chunk.
-        refused: Vec<(u16, Refusal)>,
+        refused: Vec<(u16, ItemRefusal)>,
     },
     /// The sender's row digests, for the receiver to compare with its own.
     Digests(Digests),

@@ -44,6 +44,6 @@ pub use replicator::{
     Config, Counters, Event, PeerError, Policy, Replicator, TransferProgress, ViewInput, aged,
 };
 pub use transfer::{
-    Ahead, Change, LocalAction, TransferPlan, cache_entries_of_departed, changed_rows, plan,
+    Ahead, LocalAction, RowTableChange, TransferPlan, cache_entries_of_departed, changed_rows, plan,
     plan_cache_offers,
 };

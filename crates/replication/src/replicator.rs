@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use phalanx_flow::{FlowEvent, FlowEventKind, FlowKey, MemberId, Record, Requester, Upserted};
 
 use crate::RateLimit;
-use crate::codec::{self, Digests, Frame, FrameDecoder, Item, Refusal, Signal};
+use crate::codec::{self, Digests, Frame, FrameDecoder, Item, ItemRefusal, Signal};
 use crate::digest::RowDigest;
 use crate::flow_map::FlowMap;
 use crate::flow_table_trait::{FlowVersion, Flows};

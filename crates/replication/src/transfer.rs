@@ -29,7 +29,7 @@ use crate::ranking::{Holders, Ranking, Survivors, holders_of};
 
 /// A change of the row table, as one member sees it.
 #[derive(Clone, Copy)]
-pub struct Change<'a> {
+pub struct RowTableChange<'a> {
     /// The local member.
     pub local: MemberId,
     /// The row table before the change.
@@ -99,7 +99,7 @@ impl TransferPlan {
     }
 }
 
-impl Change<'_> {
+impl RowTableChange<'_> {
     /// Whether the flows of `row` may have to move: its holders (owner and backups) or their order change, or a holder
     /// has lost its flow table.
     pub fn affects(&self, row: u32) -> bool {
@@ -178,7 +178,7 @@ impl Change<'_> {
 }
 
 /// The rows whose flows may have to move, sorted. The caller scans its flow table for these rows.
-pub fn changed_rows(change: &Change<'_>) -> impl Iterator<Item = u32> {
+pub fn changed_rows(change: &RowTableChange<'_>) -> impl Iterator<Item = u32> {
     (0..change.new.row_count()).filter(|&row| change.affects(row))
 }
 
@@ -186,7 +186,7 @@ pub fn changed_rows(change: &Change<'_>) -> impl Iterator<Item = u32> {
 ///
 /// Records of unchanged rows are skipped, so a caller may pass its whole flow table. If a record arrived before the
 /// local view changed, the new owner also sends it to the new backups, so that their acknowledgements protect it.
-pub fn plan(change: &Change<'_>, records: impl IntoIterator<Item = Record>) -> TransferPlan {
+pub fn plan(change: &RowTableChange<'_>, records: impl IntoIterator<Item = Record>) -> TransferPlan {
     let mut plan = TransferPlan::default();
     for record in records {
         let row = change.new.row_of(&record.key, record.created_at);
@@ -222,7 +222,10 @@ pub fn plan(change: &Change<'_>, records: impl IntoIterator<Item = Record>) -> T
 ///
 /// `cached` is the cache's content. With `flush_on_leave`, the caller also flushes the departed members' entries (claim
 /// 20, \[750\]).
-pub fn plan_cache_offers(change: &Change<'_>, cached: impl IntoIterator<Item = Record>) -> TransferPlan {
+pub fn plan_cache_offers(
+    change: &RowTableChange<'_>,
+    cached: impl IntoIterator<Item = Record>,
+) -> TransferPlan {
     let mut plan = TransferPlan::default();
     for record in cached {
         let row = change.new.row_of(&record.key, record.created_at);
@@ -238,7 +241,7 @@ pub fn plan_cache_offers(change: &Change<'_>, cached: impl IntoIterator<Item = R
 
 /// The cached flows to flush when members left: those whose old owner is gone (claim 20, \[750\]).
 pub fn cache_entries_of_departed(
-    change: &Change<'_>,
+    change: &RowTableChange<'_>,
     cached: impl IntoIterator<Item = Record>,
 ) -> impl Iterator<Item = FlowKey> {
     let departed = cached.into_iter().filter(|record| {

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use phalanx_catalog::Host as _;
+use phalanx_catalog::CoordinatorHost as _;
 use phalanx_catalog::{Catalog, Coordinator, Origin, ReplicaId, Stamp};
 use phalanx_config::{Config, ForwarderKind, ServiceSpec};
 use phalanx_control::peer_replies::Replies;

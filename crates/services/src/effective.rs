@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use phalanx_config::{Config, EffectiveServices, ServiceSpec};
 use phalanx_control::overrides::Overrides;
-use phalanx_decisions::backends::Services;
+use phalanx_decisions::backends::MemberServices;
 use phalanx_flow::MemberId;
 
 use crate::Configured;
@@ -54,10 +54,10 @@ impl Effective {
     }
 
     /// Returns the services as the verdicts on their backends need them, on the member with this `file`.
-    pub fn for_verdicts(&self, file: &Config) -> Services {
+    pub fn for_verdicts(&self, file: &Config) -> MemberServices {
         let all = self.of_all_sites();
         let foreign = all.services.iter().filter(|service| all.configured.is_foreign(service));
-        Services {
+        MemberServices {
             served: self.services.clone(),
             of_all_sites: all.services.clone(),
             foreign: foreign.map(ServiceSpec::key).collect(),

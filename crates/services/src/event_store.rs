@@ -5,7 +5,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use phalanx_admin::{ChangeLevel, Event, EventKind, Subject};
-use phalanx_status::History;
+use phalanx_status::EventHistory;
 
 use crate::difference;
 use crate::store::StateDirectory;
@@ -35,7 +35,7 @@ type Entry = (u64, Vec<Event>);
 
 struct Writer {
     directory: Arc<StateDirectory>,
-    history: History,
+    history: EventHistory,
     revision: u64,
     /// The number of the last event that was written.
     written: u64,
@@ -45,7 +45,7 @@ struct Writer {
 
 impl EventStore {
     /// Adds the stored events to `history`, and starts the thread that writes its new ones.
-    pub fn start(directory: Arc<StateDirectory>, history: History) -> std::io::Result<Self> {
+    pub fn start(directory: Arc<StateDirectory>, history: EventHistory) -> std::io::Result<Self> {
         let mut writer = Writer::load(directory, history);
         let (stop, stopped) = mpsc::channel();
         let (running, ended) = mpsc::channel();
@@ -68,7 +68,7 @@ impl Drop for EventStore {
 }
 
 impl Writer {
-    fn load(directory: Arc<StateDirectory>, history: History) -> Self {
+    fn load(directory: Arc<StateDirectory>, history: EventHistory) -> Self {
         let copies = directory.load_of_any_cluster::<Entry>(FILE).into_iter().map(|(copy, _)| copy);
         let (revision, mut events) = copies.max_by_key(|(revision, _)| *revision).unwrap_or_default();
         let mut entries: Vec<Entry> = Vec::new();
@@ -131,7 +131,7 @@ mod tests {
         let (path, mut config) = (tempfile::tempdir().unwrap(), phalanx_testkit::config::small(""));
         config.member.state_dir = Some(path.path().to_owned());
         let run = |texts: &[&str]| {
-            let history = History::default();
+            let history = EventHistory::default();
             let directory = StateDirectory::open(&config, &Problems::default()).unwrap();
             let mut writer = Writer::load(directory, history.clone());
             for text in texts {

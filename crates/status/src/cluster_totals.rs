@@ -1,6 +1,6 @@
 //! Counts the connections and rates of the whole cluster.
 //!
-//! Each member scans its flow table into [`FlowCounts`], and answers a peer with a [`Report`]. The asking member adds
+//! Each member scans its flow table into [`FlowCounts`], and answers a peer with a [`MemberTotals`]. The asking member adds
 //! the reports up to the [`ClusterTotals`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -15,8 +15,8 @@ use phalanx_flow::{BackendId, FlowState, MemberId, Record};
 use phalanx_forwarder::{BackendKey, Counted, FlowClass, ServiceKey};
 use serde::{Deserialize, Serialize};
 
-use crate::member_reports::{Holders, Predecessors, Reports, Wording};
-use crate::takeover_observation::{Observation, Observations};
+use crate::member_reports::{Holders, MemberReplies, Predecessors, Wording};
+use crate::takeover_observation::{Observation, TakeoverObservations};
 
 /// A closing connection that was idle for less than this may still carry a reply. It exceeds TCP's longest delayed ACK
 /// and its initial retransmission timeout.
@@ -59,17 +59,17 @@ pub(crate) enum Phase {
 
 /// The wire format of [`Usage`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Counts {
+pub struct WireUsage {
     /// It includes the half-open connections.
     pub(crate) active: u64,
     closing: u64,
     finishing: u64,
     /// The traffic rates over the last few seconds.
     pub rates: WireRates,
-    /// Sent in [`Report::openings`].
+    /// Sent in [`MemberTotals::openings`].
     #[serde(skip)]
     pub openings: Openings,
-    /// Sent in [`Report::dormant`].
+    /// Sent in [`MemberTotals::dormant`].
     #[serde(skip)]
     pub dormant: u64,
 }
@@ -84,7 +84,7 @@ pub struct Openings {
 
 /// One member's figures. The order of the fields is the wire format, and readers ignore appended ones.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Report {
+pub struct MemberTotals {
     /// The time since the daemon started.
     pub uptime_ms: u64,
     /// The time since the scan of the flow table began.
@@ -92,14 +92,14 @@ pub struct Report {
     /// The digest of the member's view during the scan, or `None` if it was sending or awaiting transfer tables.
     pub settled_view: Option<u64>,
     /// The connections that the member counts, and the traffic that it forwards.
-    pub backends: BTreeMap<ServiceBackend, Counts>,
+    pub backends: BTreeMap<ServiceBackend, WireUsage>,
     /// The member's recent rates, as [`Trend::history`](crate::Trend::history) returns them.
     pub history: Vec<WireRates>,
     /// What the member has observed of each takeover.
-    pub takeovers: Observations,
-    /// The [`Counts::openings`] of `backends`.
+    pub takeovers: TakeoverObservations,
+    /// The [`WireUsage::openings`] of `backends`.
     pub openings: BTreeMap<ServiceBackend, Openings>,
-    /// The [`Counts::dormant`] of those `backends` that have any.
+    /// The [`WireUsage::dormant`] of those `backends` that have any.
     pub dormant: BTreeMap<ServiceBackend, u64>,
     /// The bytes per second to the clients of each service whose replies have passed the member.
     pub replies: BTreeMap<ServiceKey, f64>,
@@ -109,12 +109,12 @@ pub struct Report {
     pub flow_table: Option<(u64, u64)>,
 }
 
-impl Report {
-    fn counts(&self) -> impl Iterator<Item = (ServiceBackend, Counts)> {
+impl MemberTotals {
+    fn counts(&self) -> impl Iterator<Item = (ServiceBackend, WireUsage)> {
         self.backends.iter().map(|(backend, counts)| {
             let openings = self.openings.get(backend).copied().unwrap_or_default();
             let dormant = self.dormant.get(backend).copied().unwrap_or_default();
-            (*backend, Counts { openings, dormant, ..*counts })
+            (*backend, WireUsage { openings, dormant, ..*counts })
         })
     }
 }
@@ -123,16 +123,16 @@ impl Report {
 #[derive(Clone, Debug)]
 pub struct ClusterTotals {
     began: Instant,
-    backends: BTreeMap<ServiceBackend, Counts>,
-    /// The sum of [`Report::replies`].
+    backends: BTreeMap<ServiceBackend, WireUsage>,
+    /// The sum of [`MemberTotals::replies`].
     replies: BTreeMap<ServiceKey, f64>,
     /// Each reporting member's uptime and totals.
-    members: BTreeMap<MemberId, (u64, Counts)>,
+    members: BTreeMap<MemberId, (u64, WireUsage)>,
     flow_tables: BTreeMap<MemberId, Option<(u64, u64)>>,
     /// Each reporting member's observations of takeovers.
-    takeovers: BTreeMap<MemberId, Observations>,
+    takeovers: BTreeMap<MemberId, TakeoverObservations>,
     coverage: Coverage,
-    /// See [`Reports::incomplete`].
+    /// See [`MemberReplies::incomplete`].
     incomplete: BTreeSet<Option<String>>,
 }
 
@@ -162,8 +162,8 @@ impl FlowCounts {
 
     /// Returns the connections that this member has to report if the members in `absent` do not. Records that it no longer
     /// holds are left out.
-    pub fn share(&self, absent: &[MemberId]) -> BTreeMap<ServiceBackend, Counts> {
-        let mut share: BTreeMap<ServiceBackend, Counts> = BTreeMap::new();
+    pub fn share(&self, absent: &[MemberId]) -> BTreeMap<ServiceBackend, WireUsage> {
+        let mut share: BTreeMap<ServiceBackend, WireUsage> = BTreeMap::new();
         for (group, records) in &self.0 {
             if group.predecessors.is_some_and(|predecessors| predecessors.are_among(absent)) {
                 let counts = share.entry((group.service, BackendKey::of(&group.backend))).or_default();
@@ -183,7 +183,7 @@ impl FlowCounts {
     }
 }
 
-impl Counts {
+impl WireUsage {
     /// The established connections, which [`Usage::active`] shows.
     pub const fn established(&self) -> u64 {
         self.active.saturating_sub(self.openings.half_open)
@@ -236,17 +236,18 @@ impl Counts {
 
 impl ClusterTotals {
     /// Adds up the reports that were requested at `began`.
-    pub fn new(began: Instant, reports: &Reports<Report>) -> Self {
-        let mut backends: BTreeMap<ServiceBackend, Counts> = BTreeMap::new();
-        for (backend, counts) in reports.received.values().flat_map(Report::counts) {
+    pub fn new(began: Instant, reports: &MemberReplies<MemberTotals>) -> Self {
+        let mut backends: BTreeMap<ServiceBackend, WireUsage> = BTreeMap::new();
+        for (backend, counts) in reports.received.values().flat_map(MemberTotals::counts) {
             backends.entry(backend).or_default().add(&counts);
         }
         let mut replies: BTreeMap<ServiceKey, f64> = BTreeMap::new();
         for (service, rate) in reports.received.values().flat_map(|report| &report.replies) {
             *replies.entry(*service).or_default() += rate;
         }
-        let totals =
-            |report: &Report| (report.uptime_ms, Counts::sum(report.counts().map(|(_, counts)| counts)));
+        let totals = |report: &MemberTotals| {
+            (report.uptime_ms, WireUsage::sum(report.counts().map(|(_, counts)| counts)))
+        };
         Self {
             began,
             backends,
@@ -277,7 +278,7 @@ impl ClusterTotals {
 
     /// The connection counts and traffic rates of all services together.
     pub fn total(&self) -> Usage {
-        let mut total = Counts::sum(self.backends.values().copied()).usage();
+        let mut total = WireUsage::sum(self.backends.values().copied()).usage();
         total.rates.reply_bytes_per_second = self.replies.values().copied().reduce(|sum, rate| sum + rate);
         total
     }
@@ -286,11 +287,11 @@ impl ClusterTotals {
     pub fn service(&self, service: ServiceKey) -> (Usage, BTreeMap<BackendKey, Usage>) {
         let from = self.backends.range((service, IpAddr::from([0; 4]).into())..);
         let backends = from.take_while(|((of, _), _)| *of == service);
-        let usage = |counts: Counts| {
+        let usage = |counts: WireUsage| {
             let usage = counts.usage();
             Usage { handshakes: usage.handshakes.filter(|_| service.protocol == TCP), ..usage }
         };
-        let mut total = usage(Counts::sum(backends.clone().map(|(_, counts)| *counts)));
+        let mut total = usage(WireUsage::sum(backends.clone().map(|(_, counts)| *counts)));
         total.rates.reply_bytes_per_second = self.replies.get(&service).copied();
         (total, backends.map(|((_, backend), counts)| (*backend, usage(*counts))).collect())
     }
@@ -307,7 +308,7 @@ impl ClusterTotals {
     }
 
     /// The counts of each backend that has any.
-    pub const fn backends(&self) -> &BTreeMap<ServiceBackend, Counts> {
+    pub const fn backends(&self) -> &BTreeMap<ServiceBackend, WireUsage> {
         &self.backends
     }
 
@@ -356,8 +357,8 @@ mod tests {
         }
     }
 
-    fn report(counts: &FlowCounts, absent: &[MemberId]) -> Report {
-        Report { settled_view: Some(7), backends: counts.share(absent), ..Report::default() }
+    fn report(counts: &FlowCounts, absent: &[MemberId]) -> MemberTotals {
+        MemberTotals { settled_view: Some(7), backends: counts.share(absent), ..MemberTotals::default() }
     }
 
     /// Counts three connections, each in another row. Every member has a record of all three, of which one is stale.
@@ -372,7 +373,7 @@ mod tests {
             }
             (id, report(&counts, &absent))
         });
-        let reports = Reports {
+        let reports = MemberReplies {
             received: reports.collect(),
             absent: absent.iter().copied().collect(),
             has_hidden_rows: absent.len() > 1,
@@ -413,7 +414,7 @@ mod tests {
             counts.add(FlowGroup::of(local, WEB, &record(state, idle_ms), [Some(local), None, None]));
         }
         let Usage { active, half_open, closing, finishing, .. } =
-            Counts::sum(counts.share(&[]).into_values()).usage();
+            WireUsage::sum(counts.share(&[]).into_values()).usage();
         assert_eq!((active, half_open, closing, finishing), (1, 1, 3, 1));
     }
 
@@ -435,9 +436,9 @@ mod tests {
         for (views, complete) in
             [([Some(7), Some(7)], true), ([Some(7), Some(8)], false), ([None, None], false)]
         {
-            let reports = views.map(|settled_view| Report { settled_view, ..Report::default() });
+            let reports = views.map(|settled_view| MemberTotals { settled_view, ..MemberTotals::default() });
             let received = (1..).map(MemberId).zip(reports).collect();
-            let reports = Reports {
+            let reports = MemberReplies {
                 received,
                 absent: BTreeSet::new(),
                 has_hidden_rows: false,

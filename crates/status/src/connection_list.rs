@@ -1,6 +1,6 @@
 //! Lists the connections of the whole cluster.
 //!
-//! The responding member sends a [`Selection`] to all members. The [`Scanner`] of each filters and limits its own share
+//! The responding member sends a [`ConnectionFilter`] to all members. The [`Scanner`] of each filters and limits its own share
 //! of the connections, and returns a [`Share`]. The [`Lister`] merges the shares.
 //!
 //! Every member keeps the first connections in the same order, so the first of the merged shares are the first of the
@@ -25,9 +25,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{OnceCell, Semaphore};
 
 pub use self::flow_times::{Flow, FlowTimes};
-pub use self::scanner::{RowTable, Scanner};
-pub use self::top_clients::{Grouping, Tally, top_clients};
-use crate::member_reports::{Reports, Wording};
+pub use self::scanner::{ScanContext, Scanner};
+pub use self::top_clients::{Grouping, PrefixTally, top_clients};
+use crate::member_reports::{MemberReplies, Wording};
 use crate::service_directory::{ServiceDirectory, destination_of};
 
 mod flow_times;
@@ -48,7 +48,7 @@ const WORDING: Wording = Wording {
 
 /// The filters and the limit of a [`ConnectionQuery`]. The order of the fields is the wire format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Selection {
+pub struct ConnectionFilter {
     service: Option<ServiceKey>,
     backend: Option<BackendKey>,
     client: Option<IpNet>,
@@ -69,7 +69,7 @@ pub struct Selection {
 pub struct Share {
     /// The duration of the scan.
     age_ms: u64,
-    /// See [`RowTable::settled_view`].
+    /// See [`ScanContext::settled_view`].
     settled_view: Option<u64>,
     /// The number of matching connections, including those beyond the limit.
     matched: u64,
@@ -136,7 +136,7 @@ type Listing = OnceCell<Connections>;
 /// Answers the requests for a list of connections. Concurrent requests for the same selection share one listing.
 #[derive(Debug)]
 pub struct Lister {
-    running: Mutex<Vec<(Selection, Weak<Listing>)>>,
+    running: Mutex<Vec<(ConnectionFilter, Weak<Listing>)>>,
     permits: Semaphore,
 }
 
@@ -150,7 +150,7 @@ pub const fn connection_state(state: FlowState) -> ConnectionState {
     }
 }
 
-impl Selection {
+impl ConnectionFilter {
     /// Resolves a query. It is refused if it names a service or a member that does not exist.
     pub fn new(
         query: ConnectionQuery,
@@ -238,9 +238,9 @@ impl Lister {
     /// `ask_times` then returns each member's times of the listed flows.
     pub async fn list<F: Future<Output = Vec<Vec<Option<FlowTimes>>>>>(
         &self,
-        selection: &Selection,
+        selection: &ConnectionFilter,
         services: ServiceDirectory,
-        collect: impl Future<Output = Reports<Share>>,
+        collect: impl Future<Output = MemberReplies<Share>>,
         ask_times: impl FnOnce(Vec<Flow>) -> F,
     ) -> Connections {
         let (listing, limit) = (self.listing_of(selection), selection.limit);
@@ -265,7 +265,7 @@ impl Lister {
     }
 
     /// Returns the unfinished listing of `selection`, or a new one.
-    fn listing_of(&self, selection: &Selection) -> Arc<Listing> {
+    fn listing_of(&self, selection: &ConnectionFilter) -> Arc<Listing> {
         let mut running = lock(&self.running);
         running.retain(|(_, listing)| listing.upgrade().is_some_and(|listing| !listing.initialized()));
         let same = running.iter().find(|(other, _)| other == selection);
@@ -277,7 +277,7 @@ impl Lister {
     }
 }
 
-fn merge(reports: Reports<Share>, limit: u32, services: &ServiceDirectory) -> Connections {
+fn merge(reports: MemberReplies<Share>, limit: u32, services: &ServiceDirectory) -> Connections {
     let coverage = reports.coverage(&WORDING, |share| (share.age_ms, share.settled_view));
     let (mut first, mut matched) = (FirstConnections::new(limit), 0_u64);
     for share in reports.received.into_values() {

@@ -49,7 +49,7 @@ pub struct Departure {
 
 /// What a view change means for the history.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Transition {
+pub enum ViewTransition {
     /// A summary is due after [`SETTLE_TIME`].
     Departure(Departure),
     /// A member that was confirmed down has returned with its flow table, after this time.
@@ -86,7 +86,7 @@ impl Departures {
         local: MemberId,
         before: &View,
         after: &View,
-    ) -> Vec<Transition> {
+    ) -> Vec<ViewTransition> {
         let mut transitions = Vec::new();
         for member in after.members.iter().filter(|member| member.liveness == Liveness::Alive) {
             let was_removed = before.get(member.id).is_none();
@@ -94,7 +94,7 @@ impl Departures {
                 && was_removed
                 && boot == member.boot
             {
-                transitions.push(Transition::Return(member.id, now - since));
+                transitions.push(ViewTransition::Return(member.id, now - since));
             }
         }
         if !after.get(local).is_some_and(|own| own.is_in_force()) {
@@ -108,7 +108,7 @@ impl Departures {
                 None => member.pending_weight().is_none(),
             };
             if is_graceful || current.is_none_or(|current| current.liveness != Liveness::Alive) {
-                transitions.push(Transition::Departure(Departure { member: member.id, is_graceful }));
+                transitions.push(ViewTransition::Departure(Departure { member: member.id, is_graceful }));
                 self.absent.extend((!is_graceful).then_some((member.id, (member.boot, now))));
             }
         }
@@ -219,7 +219,7 @@ impl Departure {
     }
 }
 
-/// Creates the summary event of a [`Transition::Return`].
+/// Creates the summary event of a [`ViewTransition::Return`].
 pub fn partition_summary(member: MemberId, duration: Duration) -> Event {
     let duration_ms = duration.as_millis() as u64;
     let text = format!(

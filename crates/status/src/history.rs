@@ -37,7 +37,7 @@ const THIS_MEMBER: &str = "this member";
 
 /// A member's events. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct History {
+pub struct EventHistory {
     log: Arc<Mutex<Log>>,
 }
 
@@ -78,7 +78,7 @@ pub fn event(kind: EventKind, level: ChangeLevel, text: &str) -> Event {
     }
 }
 
-impl History {
+impl EventHistory {
     /// Records an event that happens now.
     pub fn add(&self, kind: EventKind, level: ChangeLevel, subject: Subject, text: &str) {
         self.record(Event { subject, ..event(kind, level, text) });

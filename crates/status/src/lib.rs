@@ -1,5 +1,5 @@
 //! The state that a member's drivers share about the member itself: its [`Readiness`], its current problems
-//! ([`Problems`]), the [`History`] of events, and its share of the cluster's connections ([`ClusterTotals`], [`Lister`]).
+//! ([`Problems`]), the [`EventHistory`] of events, and its share of the cluster's connections ([`ClusterTotals`], [`Lister`]).
 //!
 //! Drivers write these values, and the admin API, the service manager and VIP advertisement read them. The crate knows
 //! neither side, so none of them has to import another.
@@ -27,16 +27,16 @@ mod takeover_observation;
 mod ticks;
 mod traffic_history;
 
-pub use cluster_totals::{ClusterTotals, Counts, FlowCounts, FlowGroup, Report, WireRates};
+pub use cluster_totals::{ClusterTotals, FlowCounts, FlowGroup, MemberTotals, WireRates, WireUsage};
 pub use connection_list::{
-    Flow, FlowTimes, Grouping, Lister, RowTable, Scanner, Selection, Share, Tally, connection_state,
-    top_clients,
+    ConnectionFilter, Flow, FlowTimes, Grouping, Lister, PrefixTally, ScanContext, Scanner, Share,
+    connection_state, top_clients,
 };
 pub use flow_index::FlowIndex;
-pub use history::History;
+pub use history::EventHistory;
 pub use impediments::{Impediment, Impediments};
 pub use lease::Lease;
-pub use member_reports::{Holders, OtherSites, Reports};
+pub use member_reports::{Holders, MemberReplies, OtherSites};
 pub use overload::OverloadMonitor;
 pub use packet_loss::PacketLossMonitor;
 pub use pause_monitor::PauseMonitor;
@@ -50,7 +50,7 @@ pub use service_directory::ServiceDirectory;
 pub use syn_flood::SynFloodMonitor;
 pub use table_full::{HalfOpenMonitor, HalfOpenNeed, TableFullMonitor, TableLosses};
 pub use takeover::{TakeoverMonitor, TakeoverSample, TakeoverSpec};
-pub use takeover_observation::{Observation, Observations};
+pub use takeover_observation::{Observation, TakeoverObservations};
 pub use ticks::next_tick;
 pub use traffic_history::{ClusterTrend, Trend};
 

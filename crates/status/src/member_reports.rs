@@ -23,7 +23,7 @@ pub(crate) struct Predecessors([Option<MemberId>; 2]);
 
 /// The members' replies to one request.
 #[derive(Clone, Debug)]
-pub struct Reports<T> {
+pub struct MemberReplies<T> {
     /// The reports that arrived.
     pub received: BTreeMap<MemberId, T>,
     /// The members that sent none.
@@ -70,7 +70,7 @@ impl Predecessors {
     }
 }
 
-impl<T: Send + 'static> Reports<T> {
+impl<T: Send + 'static> MemberReplies<T> {
     /// Asks `local` and the live members of `view`. `ask` takes the member to ask and the members that are absent, and
     /// `hides_rows` determines [`Self::has_hidden_rows`].
     pub async fn collect<F>(
@@ -131,7 +131,7 @@ impl<T: Send + 'static> Reports<T> {
     }
 }
 
-impl<T> Reports<T> {
+impl<T> MemberReplies<T> {
     /// Returns the sites whose connections may be uncounted. `None` stands for those of this member's row table.
     pub(crate) fn incomplete(&self, scan_of: impl Fn(&T) -> (u64, Option<u64>)) -> BTreeSet<Option<String>> {
         let mut sites: BTreeSet<_> =
@@ -198,7 +198,8 @@ mod tests {
         let ask = |id, absent| std::future::ready(if id == two { None } else { Some(absent) });
         let suspected = BTreeSet::from([three]);
         let reports =
-            Reports::ask_until_stable(&[one, two, three], suspected, ask, |absent| absent.len() == 2).await;
+            MemberReplies::ask_until_stable(&[one, two, three], suspected, ask, |absent| absent.len() == 2)
+                .await;
         assert_eq!(reports.received, BTreeMap::from([(one, vec![two, three])]));
         assert!(reports.has_hidden_rows);
     }

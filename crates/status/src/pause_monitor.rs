@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use phalanx_flow::MemberId;
 use phalanx_membership::View;
 
-use crate::problems::Pause;
+use crate::problems::LatestPause;
 use crate::{Code, Problems, Reporter, Severity, Subject, condition, named};
 
 /// A shorter delay is ordinary scheduling. From this length on, a LAN's members may suspect each other.
@@ -77,7 +77,7 @@ impl PauseMonitor {
 
     fn report(&self, now: Instant, member: MemberId, longest: Duration) {
         let peer = Some(member).filter(|member| *member != self.local);
-        self.problems.handle_pause(Pause { peer, ended: now, length: longest });
+        self.problems.handle_pause(LatestPause { peer, ended: now, length: longest });
         let detail = format!(
             "member {} was paused, and did not run for up to {:.1} s; likely causes: a snapshot, backup or live migration \
              of its virtual machine; an overloaded host or hypervisor; a CPU limit; swapping",

@@ -6,7 +6,7 @@
 //! ```
 //! Each detector has a [`Reporter`] of its own. A [`Condition`] becomes a problem once it has lasted for its code's
 //! `raise_after`, and ends once it has been absent for `clear_after`. No detector can end another's problem.
-//! A [`Pause`] holds back the conditions that it explains. No decision reads the result: see [`Impediments`].
+//! A [`LatestPause`] holds back the conditions that it explains. No decision reads the result: see [`Impediments`].
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -18,7 +18,7 @@ use phalanx_flow::MemberId;
 use phalanx_forwarder::engine::wall_ms;
 
 use self::successors::{Successor, Successors};
-use crate::history::{History, event};
+use crate::history::{EventHistory, event};
 use crate::impediments::{Impediment, Impediments, Observed};
 use crate::lock;
 
@@ -27,7 +27,7 @@ mod pauses;
 mod successors;
 
 pub use list::{limited, merged};
-pub use pauses::Pause;
+pub use pauses::LatestPause;
 pub use phalanx_decisions::problems::{About, Condition, Severity};
 
 /// The most [occurrences](Reporter::report_once) with one code and subject that are problems at a time. A fault with
@@ -39,7 +39,7 @@ const MAX_OCCURRENCES: usize = 16;
 pub struct Problems {
     detectors: Arc<ArcSwap<Vec<Arc<Detector>>>>,
     pauses: Pauses,
-    history: History,
+    history: EventHistory,
     impediments: Impediments,
 }
 
@@ -47,12 +47,12 @@ pub struct Problems {
 #[derive(Debug, Default)]
 pub struct Reporter {
     detector: Arc<Detector>,
-    history: History,
+    history: EventHistory,
     impediment: Option<Arc<Observed>>,
 }
 
 /// The latest pause of each member that has had one.
-type Pauses = Arc<ArcSwap<Vec<Pause>>>;
+type Pauses = Arc<ArcSwap<Vec<LatestPause>>>;
 
 #[derive(Debug, Default)]
 struct Detector {
@@ -105,7 +105,7 @@ impl Problems {
     }
 
     /// Takes note of a pause. The caller reports it, in place of the problems that it explains.
-    pub fn handle_pause(&self, pause: Pause) {
+    pub fn handle_pause(&self, pause: LatestPause) {
         self.pauses.rcu(|all| {
             all.iter().copied().filter(|other| other.peer != pause.peer).chain([pause]).collect::<Vec<_>>()
         });
@@ -117,7 +117,7 @@ impl Problems {
     }
 
     /// The history of problems and other events.
-    pub const fn history(&self) -> &History {
+    pub const fn history(&self) -> &EventHistory {
         &self.history
     }
 
@@ -232,7 +232,7 @@ impl Tracked {
     }
 
     /// A problem that is older than the pause has another cause.
-    fn is_effect_of(&self, pause: &Pause, now: Instant) -> bool {
+    fn is_effect_of(&self, pause: &LatestPause, now: Instant) -> bool {
         pause.explains(now, self.condition.code, &self.condition.subject)
             && (self.logged.is_none() || pause.began_by(self.since))
     }
@@ -267,7 +267,7 @@ fn follow(now: Instant, tracked: &mut Vec<Tracked>, conditions: Vec<Condition>) 
 
 impl Detector {
     /// Begins and ends problems by their delays, and publishes the result.
-    fn advance(&self, now: Instant, tracked: &mut Vec<Tracked>, history: &History) {
+    fn advance(&self, now: Instant, tracked: &mut Vec<Tracked>, history: &EventHistory) {
         let mut ended = Vec::new();
         let pauses = self.pauses.load();
         let mut news = Vec::new();
@@ -320,7 +320,7 @@ fn remove_ended(now: Instant, tracked: &mut Vec<Tracked>) -> Vec<Tracked> {
     removed.filter(|one| successors.of(&one.condition).is_none()).collect()
 }
 
-fn announce(condition: &Condition, severity: ProblemSeverity, history: &History) {
+fn announce(condition: &Condition, severity: ProblemSeverity, history: &EventHistory) {
     (condition.log)(condition, severity.as_str());
     let level = match condition.severity {
         Severity::Warning => ChangeLevel::Warning,
@@ -329,7 +329,7 @@ fn announce(condition: &Condition, severity: ProblemSeverity, history: &History)
     history.record(Event { severity: Some(severity), ..event_of(condition, level, &condition.detail) });
 }
 
-fn announce_end(Tracked { condition, excuse, .. }: &Tracked, history: &History) {
+fn announce_end(Tracked { condition, excuse, .. }: &Tracked, history: &EventHistory) {
     let problem = condition.summary;
     let code = condition.code.name();
     let subject = condition.subject.describe(&crate::names::all());

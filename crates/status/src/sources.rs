@@ -7,19 +7,19 @@ use phalanx_admin::{BackendSources, Occupancy};
 use phalanx_decisions::backends::ServiceBackend;
 use phalanx_forwarder::{BackendKey, source_capacity};
 
-use crate::Counts;
+use crate::WireUsage;
 
 /// Adds up the `counts` of the given backends, each of which has its service's source prefix. Services with the same backend
 /// share its sources, and the smallest prefix limits them.
 pub fn by_backend(
     backends: impl IntoIterator<Item = (ServiceBackend, IpNet)>,
-    counts: &BTreeMap<ServiceBackend, Counts>,
+    counts: &BTreeMap<ServiceBackend, WireUsage>,
 ) -> BTreeMap<BackendKey, Occupancy> {
     let mut all = BTreeMap::new();
     for ((service, backend), prefix) in backends {
         let sources = all.entry(backend).or_insert(Occupancy { used: 0, max: u64::MAX });
         sources.used =
-            sources.used.saturating_add(counts.get(&(service, backend)).map_or(0, Counts::records));
+            sources.used.saturating_add(counts.get(&(service, backend)).map_or(0, WireUsage::records));
         sources.max = sources.max.min(source_capacity(prefix));
     }
     all
@@ -52,7 +52,7 @@ mod tests {
             [(80, 1, 28, 900), (80, 2, 28, 100), (81, 2, 29, 200), (81, 3, 29, 0)]
         {
             let backend = (ServiceKey { address: [192, 0, 2, 1].into(), port, protocol: 6 }, host(last));
-            counts.entry(backend).or_insert_with(Counts::default).active = records;
+            counts.entry(backend).or_insert_with(WireUsage::default).active = records;
             backends.push((backend, IpNet::new([10, 0, 3, 16].into(), length).unwrap()));
         }
         let listed = fullest_first(&by_backend(backends, &counts));

@@ -14,7 +14,7 @@ use phalanx_forwarder::ServiceKey;
 
 use crate::cluster_totals::ClusterTotals;
 use crate::named;
-use crate::takeover_observation::{Observation, Observations};
+use crate::takeover_observation::{Observation, TakeoverObservations};
 
 #[cfg(test)]
 mod tests;
@@ -93,7 +93,7 @@ impl TakeoverMonitor {
     }
 
     /// Returns the observations as of the latest samples.
-    pub fn observations(&self) -> Observations {
+    pub fn observations(&self) -> TakeoverObservations {
         let observe = |timers: &Timers| {
             let since = |at: Instant| timers.sampled_at.saturating_duration_since(at).as_millis() as u64;
             Observation {

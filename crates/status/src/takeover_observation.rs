@@ -16,4 +16,4 @@ pub struct Observation {
 }
 
 /// One member's observations, by service and previous load balancer.
-pub type Observations = BTreeMap<(ServiceKey, IpAddr), Observation>;
+pub type TakeoverObservations = BTreeMap<(ServiceKey, IpAddr), Observation>;

@@ -8,7 +8,7 @@ use std::thread;
 
 use anyhow::Result;
 use phalanx_integration::kubernetes::{ECHO_PORT, TRAFFIC_PORT, pod_number};
-use phalanx_lab::traffic::Traffic;
+use phalanx_lab::traffic::LabTraffic;
 
 fn main() -> Result<()> {
     let Ok(address) = std::env::var("POD_IP") else {
@@ -20,7 +20,7 @@ fn main() -> Result<()> {
     let listener = TcpListener::bind((any, TRAFFIC_PORT))?;
     socket2::SockRef::from(&listener).listen(1024)?;
     listener.set_nonblocking(true)?;
-    let _traffic = Traffic::new(vec![(number, listener)])?;
+    let _traffic = LabTraffic::new(vec![(number, listener)])?;
 
     // The client notices a reply that could not be sent.
     let reply = move |client: SocketAddr| format!("{number} {}", client.ip().to_canonical());

@@ -10,7 +10,7 @@ use phalanx_integration::ip;
 use phalanx_integration::kubernetes::{
     Advertising, Cluster, Host, INITIAL_NODES, NAMESPACE, Pod, Pods, ProxyMode, Routes, Routing, eventually,
 };
-use phalanx_lab::traffic::{Broken, Traffic, TrafficOptions};
+use phalanx_lab::traffic::{Broken, LabTraffic, TrafficOptions};
 use serde_json::json;
 
 use crate::addresses::reserve_pool;
@@ -142,7 +142,7 @@ impl LoadedCluster {
             let loads: Vec<_> = loads.collect();
             change(self);
             sleep(Duration::from_secs(3));
-            loads.iter().for_each(Traffic::stop);
+            loads.iter().for_each(LabTraffic::stop);
             let results = LOADS.into_iter().zip(loads);
             results
                 .map(|((_, policy, ..), load)| {
@@ -163,8 +163,8 @@ impl LoadedCluster {
 }
 
 /// Returns once the long connections are open. One of them uploads full-size segments.
-pub(crate) fn start_traffic(cluster: &Cluster, vip: IpAddr, connections: u32, short_rate: u32) -> Traffic {
-    let mut traffic = Traffic::new(Vec::new()).unwrap();
+pub(crate) fn start_traffic(cluster: &Cluster, vip: IpAddr, connections: u32, short_rate: u32) -> LabTraffic {
+    let mut traffic = LabTraffic::new(Vec::new()).unwrap();
     let options = TrafficOptions {
         target: (vip, TRAFFIC).into(),
         connections: connections - 1,
@@ -188,7 +188,7 @@ pub(crate) fn start_traffic(cluster: &Cluster, vip: IpAddr, connections: u32, sh
 }
 
 /// Closes the connections, prints what became of them, and returns how many broke while their pod was alive.
-pub(crate) fn finish(traffic: Traffic, pods: &Pods, what: &str) -> usize {
+pub(crate) fn finish(traffic: LabTraffic, pods: &Pods, what: &str) -> usize {
     /// A request may be under way for this long when its pod ends. A failure at the pod's deletion is earlier.
     const IN_FLIGHT: Duration = Duration::from_secs(GRACE_SECONDS / 3);
     let ledger = traffic.join().unwrap();

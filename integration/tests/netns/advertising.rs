@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use phalanx_integration::{Site, at, lossless, site, until};
 use phalanx_lab::network::{SERVICE_PORT, Topology};
-use phalanx_lab::{Action, LabOptions};
+use phalanx_lab::{LabAction, LabOptions};
 use phalanx_linux::{Family, NextHop};
 
 /// Less than the initial retransmission timeout of 1 s (RFC 6298 §2), so a connect within this time lost no packet.
@@ -123,10 +123,10 @@ fn vip_without_healthy_backends_is_withdrawn_if_configured() {
 #[test]
 fn connections_survive_kill_leave_and_withdrawal() {
     let events = [
-        at(1.0, Action::Kill(2)),
-        at(5.0, Action::Leave(3)),
-        at(9.0, Action::FailBackend(None)),
-        at(15.0, Action::MendBackend(None)),
+        at(1.0, LabAction::Kill(2)),
+        at(5.0, LabAction::Leave(3)),
+        at(9.0, LabAction::FailBackend(None)),
+        at(15.0, LabAction::MendBackend(None)),
     ];
     let report = lossless(LabOptions { topology: Topology::Bgp, ..site(200, &events) });
     let withdrawn = report.events.iter().filter(|event| event.what.ends_with("all backends"));

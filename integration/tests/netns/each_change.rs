@@ -10,7 +10,7 @@ use phalanx_integration::{
     SOON, assert_every_member_was_upgraded, at, deviating, forwarder, lossless_with_a_third_deviating, lossy,
     poll_until, site, start_members, without_pins, without_replication,
 };
-use phalanx_lab::{Action, Event, Lab, LabOptions, Mistake, Topology, metrics};
+use phalanx_lab::{Lab, LabAction, LabOptions, Mistake, ScheduledAction, Topology, metrics};
 
 const CONNECTIONS: u32 = 200;
 /// When the change comes, in seconds. A busy machine needs this long for the three reloads before it; a member that fails while
@@ -40,17 +40,17 @@ fn ecmp(options: LabOptions) -> LabOptions {
     LabOptions { members: 3, topology: Topology::Lan, method: Some(Method::L2), ..options }
 }
 
-fn options(shape: Shape, events: &[Event]) -> LabOptions {
+fn options(shape: Shape, events: &[ScheduledAction]) -> LabOptions {
     shape(LabOptions { short_rate: 20, ..site(CONNECTIONS, &deviating(events)) })
 }
 
 /// On a busy machine, a restarted member must not give up on its seeds and form a cluster of its own.
-fn restarting(shape: Shape, events: &[Event]) -> LabOptions {
+fn restarting(shape: Shape, events: &[ScheduledAction]) -> LabOptions {
     LabOptions { cluster_lines: "bootstrap_wait = \"5s\"".to_owned(), ..options(shape, events) }
 }
 
 /// Runs a change that ends by itself after [`OUTAGE`], and keeps the traffic going while the cluster recovers.
-fn outage_breaks_nothing(shape: Shape, action: Action) {
+fn outage_breaks_nothing(shape: Shape, action: LabAction) {
     let options = options(shape, &[at(SETTLED, action)]);
     let duration = options.duration.map(|duration| duration + OUTAGE);
     lossless_with_a_third_deviating(LabOptions { duration, ..options });
@@ -59,12 +59,12 @@ fn outage_breaks_nothing(shape: Shape, action: Action) {
 /// The mistake lasts for [`OUTAGE`] after the member has loaded its forwarder.
 fn mistake_breaks_nothing(shape: Shape, mistake: Mistake, member: u32) {
     let length = if forwarder().is_in_kernel() { OUTAGE + VERIFICATION } else { OUTAGE };
-    let options = options(shape, &[at(SETTLED, Action::RestartWith(mistake, member, length))]);
+    let options = options(shape, &[at(SETTLED, LabAction::RestartWith(mistake, member, length))]);
     let duration = options.duration.map(|duration| duration + length);
     lossless_with_a_third_deviating(LabOptions { duration, ..options });
 }
 
-fn breaks_nothing(shape: Shape, events: &[Event]) {
+fn breaks_nothing(shape: Shape, events: &[ScheduledAction]) {
     lossless_with_a_third_deviating(options(shape, events));
 }
 
@@ -75,22 +75,22 @@ macro_rules! each_change_in {
 
         #[test]
         fn join_breaks_nothing() {
-            breaks_nothing($shape, &[at(SETTLED, Action::Join(None))]);
+            breaks_nothing($shape, &[at(SETTLED, LabAction::Join(None))]);
         }
 
         #[test]
         fn leave_breaks_nothing() {
-            breaks_nothing($shape, &[at(SETTLED, Action::Leave(SUBJECT))]);
+            breaks_nothing($shape, &[at(SETTLED, LabAction::Leave(SUBJECT))]);
         }
 
         #[test]
         fn killed_daemon_breaks_nothing() {
-            breaks_nothing($shape, &[at(SETTLED, Action::Kill(SUBJECT))]);
+            breaks_nothing($shape, &[at(SETTLED, LabAction::Kill(SUBJECT))]);
         }
 
         #[test]
         fn restart_breaks_nothing() {
-            lossless_with_a_third_deviating(restarting($shape, &[at(SETTLED, Action::Restart(SUBJECT))]));
+            lossless_with_a_third_deviating(restarting($shape, &[at(SETTLED, LabAction::Restart(SUBJECT))]));
         }
 
         #[test]
@@ -105,35 +105,35 @@ macro_rules! each_change_in {
 
         #[test]
         fn host_crash_breaks_nothing() {
-            breaks_nothing($shape, &[at(SETTLED, Action::Crash(SUBJECT))]);
+            breaks_nothing($shape, &[at(SETTLED, LabAction::Crash(SUBJECT))]);
         }
 
         #[test]
         fn member_drain_and_undrain_break_nothing() {
             breaks_nothing(
                 $shape,
-                &[at(SETTLED, Action::Drain(SUBJECT)), at(SETTLED + 3.0, Action::Undrain(SUBJECT))],
+                &[at(SETTLED, LabAction::Drain(SUBJECT)), at(SETTLED + 3.0, LabAction::Undrain(SUBJECT))],
             );
         }
 
         #[test]
         fn paused_daemon_breaks_nothing() {
-            outage_breaks_nothing($shape, Action::Pause(SUBJECT, OUTAGE));
+            outage_breaks_nothing($shape, LabAction::Pause(SUBJECT, OUTAGE));
         }
 
         #[test]
         fn isolated_host_breaks_nothing() {
-            outage_breaks_nothing($shape, Action::Partition(SUBJECT, OUTAGE));
+            outage_breaks_nothing($shape, LabAction::Partition(SUBJECT, OUTAGE));
         }
 
         #[test]
         fn brief_partition_between_members_breaks_nothing() {
-            breaks_nothing($shape, &[at(SETTLED, Action::Split(SUBJECT, BRIEF_PARTITION))]);
+            breaks_nothing($shape, &[at(SETTLED, LabAction::Split(SUBJECT, BRIEF_PARTITION))]);
         }
 
         #[test]
         fn rolling_upgrade_breaks_nothing() {
-            let options = restarting($shape, &[at(SETTLED, Action::Upgrade(None))]);
+            let options = restarting($shape, &[at(SETTLED, LabAction::Upgrade(None))]);
             assert_every_member_was_upgraded(&lossless_with_a_third_deviating(options));
         }
 
@@ -144,11 +144,11 @@ macro_rules! each_change_in {
         #[test]
         fn reload_backend_failure_and_packet_loss_break_nothing() {
             let events = [
-                at(1.0, Action::FailBackend(Some(2))),
-                at(1.5, Action::Reload(None)),
-                at(5.5, Action::Loss(2, Duration::from_secs(1))),
-                at(6.5, Action::MendBackend(Some(2))),
-                at(11.0, Action::Crash(SUBJECT)),
+                at(1.0, LabAction::FailBackend(Some(2))),
+                at(1.5, LabAction::Reload(None)),
+                at(5.5, LabAction::Loss(2, Duration::from_secs(1))),
+                at(6.5, LabAction::MendBackend(Some(2))),
+                at(11.0, LabAction::Crash(SUBJECT)),
             ];
             lossless_with_a_third_deviating(LabOptions { health_checks: true, ..options($shape, &events) });
         }
@@ -165,7 +165,8 @@ mod pair {
     fn crash_after_the_peers_restart() -> LabOptions {
         const PEER: u32 = 3 - VIP_HOLDER;
         // The upgrade postpones the crash until the cluster is protected again.
-        let events = [at(SETTLED, Action::Upgrade(Some(PEER))), at(SETTLED + 0.5, Action::Crash(VIP_HOLDER))];
+        let events =
+            [at(SETTLED, LabAction::Upgrade(Some(PEER))), at(SETTLED + 0.5, LabAction::Crash(VIP_HOLDER))];
         without_pins(restarting(pair, &events))
     }
 
@@ -200,6 +201,6 @@ mod ecmp {
 
     #[test]
     fn host_crash_without_replication_breaks_connections() {
-        lossy(without_replication(options(ecmp, &[at(SETTLED, Action::Crash(SUBJECT))])));
+        lossy(without_replication(options(ecmp, &[at(SETTLED, LabAction::Crash(SUBJECT))])));
     }
 }

@@ -5,13 +5,13 @@ use std::time::Duration;
 use phalanx_integration::{at, run, run_lab, site};
 use phalanx_lab::environment::{Channel, Direction, FAULT_LENGTH, Fault};
 use phalanx_lab::network::{INTERFACE, World};
-use phalanx_lab::{Action, Lab, LabOptions, Report, Topology};
+use phalanx_lab::{Lab, LabAction, LabOptions, Report, Topology};
 
 /// Returns the options of a run with little traffic, in which each fault lasts for `length`, 5 s after the previous one.
 fn options(faults: &[Fault], length: Duration) -> LabOptions {
     let period = length.as_secs_f64() + 5.0;
     let event =
-        |(index, fault): (u32, &Fault)| at(f64::from(index) * period, Action::Environment(*fault, length));
+        |(index, fault): (u32, &Fault)| at(f64::from(index) * period, LabAction::Environment(*fault, length));
     let events: Vec<_> = (0..).zip(faults).map(event).collect();
     LabOptions { short_rate: 10, interval: Duration::from_secs(1), ..site(20, &events) }.with_problem_check()
 }

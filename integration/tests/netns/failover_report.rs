@@ -5,7 +5,7 @@ use phalanx_integration::{
     without_replication,
 };
 use phalanx_lab::report::FailoverReport;
-use phalanx_lab::{Action, LabOptions};
+use phalanx_lab::{LabAction, LabOptions};
 
 const CONNECTIONS: u32 = 450;
 /// The time for which a member is suspected before it is confirmed down.
@@ -13,7 +13,7 @@ const CONFIRMATION_MS: f64 = 2000.0;
 
 /// Crashes one of three members, and returns the members' summary and the number of connections that broke.
 fn crash(replication: bool) -> (FailoverReport, u64) {
-    let options = site(CONNECTIONS, &deviating(&[at(2.0, Action::Crash(2))]));
+    let options = site(CONNECTIONS, &deviating(&[at(2.0, LabAction::Crash(2))]));
     // The summary is written 7 s after the failover.
     let duration = Some(std::time::Duration::from_secs(11));
     let options = LabOptions { duration, short_rate: 0, ..options };
@@ -91,7 +91,7 @@ fn clients_resume_before_the_confirmation() {
 fn last_member_does_not_count_connections_that_had_closed() {
     const OPEN: u32 = 40;
     let duration = Some(std::time::Duration::from_secs(15));
-    let options = site(OPEN, &[at(6.0, Action::Crash(2))]);
+    let options = site(OPEN, &[at(6.0, LabAction::Crash(2))]);
     let report = lossless(LabOptions { members: 2, short_rate: 50, duration, ..options });
     let [failover] = report.failovers[..] else { panic!("expected one failover: {:?}", report.failovers) };
     // Member 2 owned half of the open connections, and about 150 closed ones.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use phalanx_lab::{self as lab, Action, Event, LabOptions, Topology};
+use phalanx_lab::{self as lab, LabAction, LabOptions, ScheduledAction, Topology};
 
 fn options() -> LabOptions {
     LabOptions {
@@ -44,7 +44,7 @@ fn affinity_check_fails_when_a_router_spreads_each_client() {
 
 #[test]
 fn backend_crash_breaks_only_its_connections() {
-    let crash = Event { at: Duration::from_millis(500), action: Action::CrashBackend(2) };
+    let crash = ScheduledAction { at: Duration::from_millis(500), action: LabAction::CrashBackend(2) };
     let report = lab::run(LabOptions { events: vec![crash], short_rate: 0, ..options() }).expect("run");
     // About a third, depending on the router's hash.
     assert!((60..=140).contains(&report.broken), "{report}");

@@ -13,13 +13,13 @@ use phalanx_integration::{
     output, poll_until, program, site, start_members, without_pins, without_replication,
 };
 use phalanx_lab::report::EventReport;
-use phalanx_lab::{Action, Event, Lab, LabOptions, Report};
+use phalanx_lab::{Lab, LabAction, LabOptions, Report, ScheduledAction};
 
 const CONNECTIONS: u32 = 300;
 /// The log message of a daemon that adopts pinned tables.
 const ADOPTED: &str = "resuming from pinned maps";
 
-fn xdp(events: &[Event], keep: &Path) -> LabOptions {
+fn xdp(events: &[ScheduledAction], keep: &Path) -> LabOptions {
     LabOptions {
         forwarder: ForwarderKind::Xdp,
         keep: Some(keep.to_owned()),
@@ -30,7 +30,7 @@ fn xdp(events: &[Event], keep: &Path) -> LabOptions {
 
 /// A single member whose daemon is down for three seconds, while the router keeps sending to it.
 fn alone_and_dead_for_three_seconds(keep: &Path) -> LabOptions {
-    let events = deviating(&[at(2.0, Action::Kill(1)), at(5.0, Action::Join(Some(1)))]);
+    let events = deviating(&[at(2.0, LabAction::Kill(1)), at(5.0, LabAction::Join(Some(1)))]);
     LabOptions {
         members: 1,
         router_detect: Duration::from_secs(3600),
@@ -77,7 +77,7 @@ fn one_of_three_restarted(keep: &Path) -> LabOptions {
         cluster_lines: "bootstrap_wait = \"5s\"".to_owned(),
         // On a busy machine, the new daemon takes several seconds to load its programs.
         duration: Some(Duration::from_secs(14)),
-        ..xdp(&deviating(&[at(2.0, Action::Restart(2))]), keep)
+        ..xdp(&deviating(&[at(2.0, LabAction::Restart(2))]), keep)
     }
 }
 
@@ -100,7 +100,7 @@ fn restart_without_pins_and_replication_breaks_connections() {
 fn upgrade(keep: &Path) -> LabOptions {
     LabOptions {
         cluster_lines: "bootstrap_wait = \"5s\"".to_owned(),
-        ..xdp(&deviating(&[at(2.0, Action::Upgrade(None))]), keep)
+        ..xdp(&deviating(&[at(2.0, LabAction::Upgrade(None))]), keep)
     }
 }
 
@@ -123,7 +123,7 @@ fn rolling_upgrade_without_pins_and_replication_breaks_connections() {
 #[test]
 fn daemon_returning_after_being_confirmed_down_breaks_nothing() {
     let keep = open_directory();
-    let events = deviating(&[at(2.0, Action::Kill(2)), at(7.0, Action::Join(Some(2)))]);
+    let events = deviating(&[at(2.0, LabAction::Kill(2)), at(7.0, LabAction::Join(Some(2)))]);
     lossless_with_a_third_deviating(xdp(&events, keep.path()));
     assert!(log(keep.path(), 2).contains(ADOPTED));
 }
@@ -194,7 +194,7 @@ fn detach_is_refused_while_the_daemon_runs_and_cleans_up_afterwards() {
     );
     assert!(is_pinned("link-eth0"));
 
-    lab.carry_out(Action::Kill(1)).expect("kill");
+    lab.carry_out(LabAction::Kill(1)).expect("kill");
     assert!(is_pinned("link-eth0"), "a dead daemon leaves its programs");
     let done = detach(&lab, "--pin-dir", &pins);
     assert_eq!(done.status.code(), Some(0), "{done:?}");

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use phalanx_config::OnRecovery;
 use phalanx_control::overrides::{Cause, Override, Subject, Version};
-use phalanx_decisions::backends::Finding;
+use phalanx_decisions::backends::FailoverProblem;
 use phalanx_flow::MemberId;
 
 use super::clients::{Attempt, Connection};
@@ -232,9 +232,10 @@ impl World<'_> {
         }
         self.check_connections();
         let processes = self.machines.iter().filter_map(|machine| machine.process.as_ref());
-        let findings: Vec<Finding> =
+        let findings: Vec<FailoverProblem> =
             processes.flat_map(|process| process.verdicts.findings(self.clock())).collect();
-        let is_blocked = |finding: &Finding| matches!(finding, Finding::FailoverBlocked { .. });
+        let is_blocked =
+            |finding: &FailoverProblem| matches!(finding, FailoverProblem::FailoverBlocked { .. });
         self.checkers.report.has_reported_block |= findings.iter().any(is_blocked);
         if !findings.iter().all(is_blocked) && self.planted != Some(Planted::FindingsIgnored) {
             self.checkers.reported_at = Some(now);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use phalanx_config::CheckKey;
-use phalanx_decisions::backends::{Checked, Outcome, Subscriber};
+use phalanx_decisions::backends::{CheckResult, Checked, Subscriber};
 use rand::RngExt as _;
 
 use super::member::Input;
@@ -34,7 +34,7 @@ enum State {
 
 /// What one step of a running check leads to.
 enum Progress {
-    Ends(Outcome),
+    Ends(CheckResult),
     Waits(Duration),
 }
 
@@ -93,16 +93,16 @@ impl World<'_> {
             check.key.connect_timeout
         };
         let refusal = if is_planted(Planted::RejectionIsLocal) && filter == Filter::Rejects {
-            Outcome::NotRun
+            CheckResult::NotRun
         } else if is_planted(Planted::RefusalIsDenial) {
-            Outcome::Denied
+            CheckResult::Denied
         } else {
-            Outcome::Rejected
+            CheckResult::Rejected
         };
         let (began, progress) = match check.state {
             State::Idle => return,
             State::Connecting { began } if now >= began + connect_timeout => {
-                (began, Progress::Ends(Outcome::Silent))
+                (began, Progress::Ends(CheckResult::Silent))
             }
             State::Connecting { began } if !is_reached => {
                 let next_syn = now - began + FIRST_RETRANSMISSION;
@@ -121,22 +121,22 @@ impl World<'_> {
                 (
                     began,
                     Progress::Ends(if self.truth.takes_writes(check.server) {
-                        Outcome::Passed
+                        CheckResult::Passed
                     } else if is_planted(Planted::WrongRoleIgnored) {
-                        Outcome::Silent
+                        CheckResult::Silent
                     } else if is_planted(Planted::PromotionIgnored) {
-                        Outcome::Rejected
+                        CheckResult::Rejected
                     } else {
-                        Outcome::Denied
+                        CheckResult::Denied
                     }),
                 )
             }
             State::AwaitingReply { began } if now >= began + check.key.timeout => (
                 began,
                 Progress::Ends(if is_planted(Planted::StallIsWrongRole) {
-                    Outcome::Rejected
+                    CheckResult::Rejected
                 } else {
-                    Outcome::Silent
+                    CheckResult::Silent
                 }),
             ),
             State::AwaitingReply { began } => {
@@ -149,7 +149,7 @@ impl World<'_> {
         }
     }
 
-    fn end_check(&mut self, member: usize, index: usize, began: Duration, outcome: Outcome) {
+    fn end_check(&mut self, member: usize, index: usize, began: Duration, outcome: CheckResult) {
         let checked = Checked {
             began: self.epoch + began,
             ended: self.clock(),

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_decisions::backends::{LostMember, Peers};
+use phalanx_decisions::backends::{LostMember, PeerViews};
 use phalanx_flow::MemberId;
 use phalanx_membership::{
     ClusterView, Config, Directory, DirectoryEvent, DownReason, Event, KeyRing, Membership, Metadata,
@@ -24,7 +24,7 @@ pub(super) struct Gossip {
     directory: Option<Directory>,
     pub(super) metadata: Metadata,
     /// What the verdicts were last told.
-    pub(super) peers: Peers,
+    pub(super) peers: PeerViews,
     lost: BTreeMap<MemberId, LostMember>,
     view_revision: Option<u64>,
     /// When the next [`Input::Wake`] is due.
@@ -81,7 +81,7 @@ impl World<'_> {
             membership,
             directory,
             metadata,
-            peers: Peers::default(),
+            peers: PeerViews::default(),
             lost: BTreeMap::new(),
             view_revision: None,
             wakes_at: None,
@@ -218,7 +218,7 @@ impl World<'_> {
         let gossip = &mut process.gossip;
         let view = Arc::new(gossip.membership.view().clone());
         let cluster = ClusterView::new(&view, gossip.directory.as_ref().map_or(&[], Directory::remote));
-        gossip.peers = Peers { view, cluster: Arc::new(cluster), lost: gossip.lost.clone() };
+        gossip.peers = PeerViews { view, cluster: Arc::new(cluster), lost: gossip.lost.clone() };
         let peers = gossip.peers.clone();
         self.with_verdicts(member, |verdicts, context| verdicts.handle_peers(context, peers));
     }

@@ -9,9 +9,9 @@ use phalanx_config::keys::{ClusterKey, KeyFileError};
 use phalanx_config::{Config, Environment};
 use phalanx_control::overrides::{Cause, OverrideEvent, OverrideExchange, OverrideValue, Overrides};
 use phalanx_control::{ClientPackets, FailedBackends};
-use phalanx_decisions::backends::{Context, LONG_PAUSE, Output, Paths, Selection, Services, Verdicts};
+use phalanx_decisions::backends::{Context, LONG_PAUSE, MemberServices, Output, Paths, Selection, Verdicts};
 use phalanx_decisions::member::fitness::{
-    Contact, Evidence, Isolation, Outage, Queries, Reports, Silences, Verdict, judge,
+    Contact, Isolation, Judgement, Outage, OwnCondition, PeerServices, Queries, Silences, judge,
 };
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Totals;
@@ -50,7 +50,7 @@ pub(super) struct Process {
     pub(super) overrides: OverrideExchange,
     pub(super) checks: Vec<Check>,
     pub(super) configured: Arc<Configured>,
-    pub(super) services: Arc<Services>,
+    pub(super) services: Arc<MemberServices>,
     /// The selection that the packet path has, and its failed backends.
     pub(super) selection: Selection,
     pub(super) failed: Vec<FailedBackends>,
@@ -66,7 +66,7 @@ pub(super) struct Process {
     pub(super) own_packets: u64,
     client_packets: ClientPackets,
     router_heard_at: Duration,
-    pub(super) fitness: Verdict,
+    pub(super) fitness: Judgement,
     pub(super) outage: Outage,
     pub(super) queries: Queries,
 }
@@ -164,7 +164,7 @@ impl World<'_> {
             own_packets: 0,
             client_packets: ClientPackets::default(),
             router_heard_at: self.now,
-            fitness: Verdict::default(),
+            fitness: Judgement::default(),
             outage: Outage::default(),
             queries: Queries::default(),
         });
@@ -257,7 +257,7 @@ impl World<'_> {
     }
 
     /// Judges a member by what it observes and what its `peers` report.
-    pub(super) fn judge_fitness(&mut self, member: usize, peers: &Reports) {
+    pub(super) fn judge_fitness(&mut self, member: usize, peers: &PeerServices) {
         let clock = self.clock();
         let address = self.scenario.address(member);
         let has_link = self.truth.hosts[member].has_link;
@@ -279,7 +279,7 @@ impl World<'_> {
         if self.planted == Some(Planted::FirstPassDemotes) {
             process.outage.failed_checks.clear();
         }
-        let evidence = Evidence {
+        let evidence = OwnCondition {
             local: id_of(member),
             view: &view,
             wants_flows: true,
@@ -327,7 +327,7 @@ impl World<'_> {
         process.client_packets.sample(clock, process.link_packets + process.own_packets, of_links);
         process.overrides.handle_timeout(clock);
         self.with_verdicts(member, |verdicts, context| verdicts.handle_timeout(context, Paths::default()));
-        self.judge_fitness(member, &Reports::default());
+        self.judge_fitness(member, &PeerServices::default());
         self.reset_connections(member);
     }
 
@@ -418,6 +418,6 @@ fn effective_services(
     file: &Config,
     configured: &Arc<Configured>,
     overrides: &Overrides,
-) -> Arc<Services> {
+) -> Arc<MemberServices> {
     Arc::new(Effective::new(Arc::clone(configured), file.member.id, overrides, now, &[]).for_verdicts(file))
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use phalanx_admin::{Done, Order, Refusal};
 use phalanx_config::OnRecovery;
 use phalanx_control::overrides::{OverrideRequest, OverrideValue, Subject};
-use phalanx_decisions::actions::Actions;
+use phalanx_decisions::actions::ActionContext;
 
 use super::scenario::{Database, Scope};
 use super::{Planted, World};
@@ -81,14 +81,14 @@ impl World<'_> {
     }
 
     /// Runs a command on the first member that is active.
-    fn command(&mut self, prepare: impl FnOnce(&Actions<'_>) -> Prepared) {
+    fn command(&mut self, prepare: impl FnOnce(&ActionContext<'_>) -> Prepared) {
         let now = self.clock();
         let Some(member) = self.machines.iter().position(|machine| machine.active().is_some()) else {
             return;
         };
         let machine = &mut self.machines[member];
         let Some(process) = machine.process.as_mut() else { return };
-        let prepared = prepare(&Actions {
+        let prepared = prepare(&ActionContext {
             local: machine.file.member.id,
             view: &process.gossip.peers.view,
             cluster: Arc::clone(&process.gossip.peers.cluster),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use phalanx_decisions::backends::Outcome;
+use phalanx_decisions::backends::CheckResult;
 use phalanx_forwarder::{Forwarder as _, STALE_AFTER};
 use rand::RngExt as _;
 
@@ -212,7 +212,7 @@ impl World {
     pub(super) fn failed_check(&mut self, node: usize, backend: usize) {
         let clock = self.nodes[node].clock(self.epoch, self.now);
         let Some(process) = self.nodes[node].process.as_mut() else { return };
-        process.backends.record(clock, backend, Outcome::Rejected, true);
+        process.backends.record(clock, backend, CheckResult::Rejected, true);
         if self.settings.fault != Some(Fault::FailedCheckIgnored) {
             process.backends.verdicts.share_undecided(clock, &mut process.control);
             self.after_control(node);

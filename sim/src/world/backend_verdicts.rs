@@ -12,8 +12,8 @@ use phalanx_config::{
 use phalanx_control::overrides::{OverrideExchange, OverrideValue, Subject};
 use phalanx_control::{Control, FailedBackends};
 use phalanx_decisions::backends::{
-    Checked, Context, Health, HealthChange, LostMember, Outcome, Peers, Selection, Services, Subscriber,
-    Verdicts,
+    CheckResult, Checked, Context, Health, HealthChange, LostMember, MemberServices, PeerViews, Selection,
+    Subscriber, Verdicts,
 };
 use phalanx_flow::{BackendId, MemberId};
 use phalanx_forwarder::{BackendKey, Totals};
@@ -37,7 +37,7 @@ pub struct BackendVerdicts {
     pub overrides: OverrideExchange,
     /// The members that are confirmed dead.
     pub(super) lost: BTreeMap<MemberId, LostMember>,
-    services: Arc<Services>,
+    services: Arc<MemberServices>,
     checks: Vec<Check>,
     /// The failed backends of each service, as the packet path has them.
     failed: Vec<FailedBackends>,
@@ -108,7 +108,7 @@ impl BackendVerdicts {
 
     pub(super) fn handle_view(&mut self, clock: Instant, view: &Arc<View>) {
         let cluster = Arc::new(ClusterView::from(&**view));
-        let peers = Peers { view: Arc::clone(view), cluster, lost: self.lost.clone() };
+        let peers = PeerViews { view: Arc::clone(view), cluster, lost: self.lost.clone() };
         self.with(clock, |verdicts, context| verdicts.handle_peers(context, peers));
     }
 
@@ -119,7 +119,7 @@ impl BackendVerdicts {
         clock: Instant,
         settings: &Settings,
         node: &Configuration,
-        outcome: impl Fn(usize) -> Outcome,
+        outcome: impl Fn(usize) -> CheckResult,
     ) {
         let served = EffectiveServices::new(services(settings, node, self, clock));
         self.checks.clear();
@@ -132,7 +132,7 @@ impl BackendVerdicts {
                 subscriber,
             }));
         }
-        self.services = Arc::new(Services {
+        self.services = Arc::new(MemberServices {
             of_all_sites: served.clone(),
             served,
             foreign: BTreeSet::new(),
@@ -150,8 +150,8 @@ impl BackendVerdicts {
     }
 
     /// Records one check of a backend, in all services or only in those for TCP.
-    pub(super) fn record(&mut self, clock: Instant, backend: usize, outcome: Outcome, is_tcp_only: bool) {
-        let took = if outcome == Outcome::Silent { CHECK_INTERVAL } else { Duration::ZERO };
+    pub(super) fn record(&mut self, clock: Instant, backend: usize, outcome: CheckResult, is_tcp_only: bool) {
+        let took = if outcome == CheckResult::Silent { CHECK_INTERVAL } else { Duration::ZERO };
         let checked = Checked {
             began: clock.checked_sub(took).unwrap_or(clock),
             ended: clock,
@@ -168,7 +168,7 @@ impl BackendVerdicts {
     }
 
     /// Records as many checks as change a backend's health. The schedule says when a member's checks decide.
-    pub(super) fn decide(&mut self, clock: Instant, backend: usize, outcome: Outcome) {
+    pub(super) fn decide(&mut self, clock: Instant, backend: usize, outcome: CheckResult) {
         for _ in 0..RISE_AND_FALL {
             self.record(clock, backend, outcome, false);
         }

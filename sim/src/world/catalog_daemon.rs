@@ -10,7 +10,9 @@ use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
-use phalanx_catalog::{Answer, Catalog, Coordinator, Host, Origin, Peer, Presence, Pull, Pulled, Ticket};
+use phalanx_catalog::{
+    Answer, Catalog, Coordinator, CoordinatorHost, Origin, Peer, Presence, Pull, Pulled, Ticket,
+};
 
 use super::catalog_history::EditId;
 use crate::catalog_schedule::Edit;
@@ -129,7 +131,7 @@ impl Task {
     }
 }
 
-impl Host for Task {
+impl CoordinatorHost for Task {
     fn catalog(&self) -> &Catalog {
         &self.catalog
     }

@@ -9,7 +9,7 @@ use phalanx_control::overrides::{OverrideEvent, OverrideRequest, OverrideValue, 
 use phalanx_control::peer_replies::{NoReply, Replies};
 use phalanx_decisions::backends::{Output, Paths, ServiceBackend, Vote};
 use phalanx_decisions::member::fitness::{
-    Evidence, Isolation, Outage, Queries, Reports, Serves, Verdict, judge,
+    Isolation, Judgement, Outage, OwnCondition, PeerServices, Queries, Serves, judge,
 };
 use phalanx_flow::MemberId;
 use phalanx_forwarder::{BackendKey, ServiceKey};
@@ -34,10 +34,10 @@ const SERVICE: ServiceKey =
 #[derive(Default)]
 pub struct Coordination {
     /// What the member concludes about itself.
-    pub verdict: Verdict,
+    pub verdict: Judgement,
     outage: Outage,
     queries: Queries,
-    reports: Reports,
+    reports: PeerServices,
     leave: LeaveSequence,
     pending: BTreeMap<u64, Pending>,
     next_request: u64,
@@ -184,7 +184,7 @@ impl World {
             }
             own.outage.all = true;
         }
-        let evidence = Evidence {
+        let evidence = OwnCondition {
             local: entry.id,
             view: process.control.view(),
             wants_flows: self.settings.coordination && !entry.leaving && entry.weight > 0,

@@ -13,7 +13,7 @@ use phalanx_control::{
     Control, Planner, PlannerSettings, SavedHolds, Service, Settings as ControlSettings, SharedTables,
     Snapshot,
 };
-use phalanx_decisions::backends::Outcome;
+use phalanx_decisions::backends::CheckResult;
 use phalanx_flow::{BackendId, MemberId, MemberSlot, Method};
 use phalanx_forwarder::{Handoff, ServiceSettings};
 use phalanx_membership::{Config, Digest, Echoes, KeyRing, Membership, Metadata, SharedSettings, View};
@@ -163,14 +163,14 @@ impl Node {
     }
 
     /// Returns what this member's check of a backend gets.
-    pub(super) fn check_outcome(&self, backend: usize) -> Outcome {
+    pub(super) fn check_outcome(&self, backend: usize) -> CheckResult {
         let is_silent =
             self.is_unplugged || self.noticed_dead.contains(&backend) || self.unreachable.contains(&backend);
         match self.checks {
-            _ if is_silent => Outcome::Silent,
-            Checks::Dropped => Outcome::Silent,
-            Checks::Fail => Outcome::Rejected,
-            Checks::Pass => Outcome::Passed,
+            _ if is_silent => CheckResult::Silent,
+            Checks::Dropped => CheckResult::Silent,
+            Checks::Fail => CheckResult::Rejected,
+            Checks::Pass => CheckResult::Passed,
         }
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
-use phalanx_decisions::backends::Outcome;
+use phalanx_decisions::backends::CheckResult;
 use phalanx_decisions::member::fitness::prober::{Pace, PingPath, Prober};
 use phalanx_decisions::member::fitness::router_watch::RouterWatch;
 use phalanx_decisions::member::fitness::routers::{
@@ -98,7 +98,7 @@ impl World {
         let node = &mut self.nodes[at];
         let clock = node.clock(self.epoch, self.now);
         let checked = (0..self.backends.len()).filter(|backend| !self.backends[*backend].fails_checks);
-        let outcomes: Vec<(usize, Outcome)> =
+        let outcomes: Vec<(usize, CheckResult)> =
             checked.map(|backend| (backend, node.check_outcome(backend))).collect();
         let Some(process) = node.process.as_mut() else { return };
         if clock < process.observer.checked_at + CHECK_INTERVAL {
@@ -108,10 +108,10 @@ impl World {
         let timed_out = std::mem::take(&mut process.observer.awaited_checks);
         for (backend, outcome) in outcomes {
             // A check without a reply counts only once it has timed out.
-            if outcome == Outcome::Silent {
+            if outcome == CheckResult::Silent {
                 process.observer.awaited_checks.insert(backend);
             }
-            if outcome != Outcome::Silent || timed_out.contains(&backend) {
+            if outcome != CheckResult::Silent || timed_out.contains(&backend) {
                 process.backends.record(clock, backend, outcome, false);
             }
         }

@@ -85,12 +85,16 @@ fn wrong_fixture_fails() {
 fn backends_that_come_and_go_stay_in_their_services_total_and_take_no_room() {
     use phalanx_flow::{BackendId, Method};
     use phalanx_forwarder::engine::CompiledPlan;
-    use phalanx_forwarder::{Route, Totals, Traffic};
+    use phalanx_forwarder::{Totals, Traffic, TrafficKey};
 
     let plan = CompiledPlan::new(conformance::world::World::default().plan()).expect("a plan");
     let service = plan.plan.services[0].key();
-    let route =
-        |backend| Route { address: service.address, port: service.port, protocol: service.protocol, backend };
+    let route = |backend| TrafficKey {
+        address: service.address,
+        port: service.port,
+        protocol: service.protocol,
+        backend,
+    };
     let packet = Traffic { packets: 1, bytes: 40, connections: 1 };
     let lasting = route(plan.plan.backends[0].id);
     let mut totals = Totals::default();

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_admin::{BgpPeering, ChangeLevel};
-use phalanx_bgp::{Backoff, BfdGate, BfdSettings, Cease, Families, Role, Routes, Session, Settings, State};
+use phalanx_bgp::{
+    Backoff, BfdGate, BfdSettings, Cease, Families, Role, Routes, Session, SessionSettings, State,
+};
 use phalanx_config::{BGP_PORT, BgpConfig, BgpPeer, BgpRole, Config, Password, PeerAddress};
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_status::{EventKind, Problems, Readiness, Subject};
@@ -104,12 +106,12 @@ impl Spec {
     }
 
     /// Returns the settings of a session from the address `local`.
-    fn settings(&self, local: IpAddr, link: Option<SharedLink>) -> Settings {
+    fn settings(&self, local: IpAddr, link: Option<SharedLink>) -> SessionSettings {
         let Self { local_asn, peer_asn, router_id, hold_time, member_address, role, .. } = *self;
         // A routing daemon on this host passes the routes on, and cannot use a loopback address as their next hop.
         let is_useless = local.is_loopback() && local.is_ipv4() == member_address.is_ipv4();
         let next_hop = if is_useless { member_address } else { local };
-        Settings {
+        SessionSettings {
             local_asn,
             peer_asn,
             router_id,

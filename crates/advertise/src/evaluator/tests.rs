@@ -75,8 +75,8 @@ impl Cluster {
     }
 }
 
-fn heard_except(ids: &[u32]) -> Link {
-    Link::Up { unheard: ids.iter().copied().map(MemberId).collect() }
+fn heard_except(ids: &[u32]) -> LanLink {
+    LanLink::Up { unheard: ids.iter().copied().map(MemberId).collect() }
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn last_member_of_a_method_is_irreplaceable() {
     let changes: [fn(&mut Inputs); 7] = [
         |inputs| inputs.answer_arp = false,
         |inputs| inputs.disabled = true,
-        |inputs| inputs.links = [(address(0), Link::Down { interface: "eth0".to_owned() })].into(),
+        |inputs| inputs.links = [(address(0), LanLink::Down { interface: "eth0".to_owned() })].into(),
         |inputs| inputs.refused_routes = None,
         |inputs| inputs.refused_routes = Some([(address(0), "no memory".to_owned())].into()),
         |inputs| inputs.leaving = true,
@@ -192,12 +192,12 @@ fn holders(all: &[Advertisements]) -> Vec<u32> {
 fn gateways_and_their_vips_move_together() {
     let mut cluster = nat_cluster();
     let [first] = holders(&cluster.settle())[..] else { panic!("one member has all addresses") };
-    cluster.inputs(first as usize).links.insert(address(5), Link::Down { interface: "eth0".to_owned() });
+    cluster.inputs(first as usize).links.insert(address(5), LanLink::Down { interface: "eth0".to_owned() });
     let [second] = holders(&cluster.settle())[..] else { panic!("one member has all addresses") };
     cluster
         .inputs(second as usize)
         .links
-        .insert(address(0), Link::NoReplyPath { why: "of a test".to_owned() });
+        .insert(address(0), LanLink::NoReplyPath { why: "of a test".to_owned() });
     let all = cluster.settle();
     assert_eq!(holders(&all), [6 - first - second]);
     let note = all[second as usize - 1].note().expect("a note");
@@ -276,20 +276,20 @@ fn lan_is_guessed_only_if_no_member_knows_it() {
     for id in 1..=3 {
         let inputs = cluster.inputs(id);
         inputs.placements = Arc::new([(address(0), Placement::Anywhere)].into());
-        inputs.links.insert(address(0), Link::Guessed { unheard: BTreeSet::new() });
+        inputs.links.insert(address(0), LanLink::Guessed { unheard: BTreeSet::new() });
     }
     assert_eq!(cluster.advertisers(0).0, 1);
     for id in 1..=3 {
         // Those that know the LAN send no hellos on the guessed one.
         let unheard = (1..=3).filter(|other| *other != id).map(MemberId).collect();
-        cluster.inputs(id as usize).links.insert(address(0), Link::Guessed { unheard });
+        cluster.inputs(id as usize).links.insert(address(0), LanLink::Guessed { unheard });
     }
     for id in 1..=3 {
         let guessed = cluster.inputs(id).links.insert(address(0), heard_except(&[])).unwrap();
         assert!(cluster.settle().iter().all(|own| own.elected(address(0)) == Some(MemberId(id as u32))));
-        cluster.inputs(id).links.insert(address(0), Link::Down { interface: "eth1".to_owned() });
+        cluster.inputs(id).links.insert(address(0), LanLink::Down { interface: "eth1".to_owned() });
         assert_eq!(cluster.advertisers(0).0, 0);
-        cluster.inputs(id).links.insert(address(0), Link::OffSubnet);
+        cluster.inputs(id).links.insert(address(0), LanLink::OffSubnet);
         assert_eq!(cluster.advertisers(0).0, 0);
         cluster.inputs(id).links.insert(address(0), guessed);
     }
@@ -355,8 +355,8 @@ fn route_counts_only_over_an_established_peering_of_its_family() {
 
 #[test]
 fn member_without_routes_must_reach_a_routed_vips_subnet() {
-    let guessed = Link::Guessed { unheard: BTreeSet::new() };
-    let up = Link::Up { unheard: BTreeSet::new() };
+    let guessed = LanLink::Guessed { unheard: BTreeSet::new() };
+    let up = LanLink::Up { unheard: BTreeSet::new() };
     for (has_bgp, answer_arp, link, lacks) in [
         (true, false, &guessed, false),
         (false, false, &up, true),

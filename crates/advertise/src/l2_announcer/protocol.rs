@@ -16,7 +16,7 @@ use super::packets::{self, ClaimKind, Mac, Query};
 use super::responder::{Announcement, Election, Responder, Rival};
 use super::split::Split;
 use super::vip_interfaces::Segment;
-use crate::Link;
+use crate::LanLink;
 use crate::arp_budget::{ArpBudget, Load, Priority};
 
 /// The results of electing, for each VIP, the member that answers ARP and NDP.
@@ -108,13 +108,13 @@ impl Speaker {
     }
 
     /// Returns the state of the link on which `vip` would be advertised.
-    pub(super) fn link(&self, vip: IpAddr) -> Link {
-        let Some(segment) = self.segments.get(&vip) else { return Link::OffSubnet };
+    pub(super) fn link(&self, vip: IpAddr) -> LanLink {
+        let Some(segment) = self.segments.get(&vip) else { return LanLink::OffSubnet };
         match self.lans.get(&segment.index) {
-            Some(lan) if segment.is_guessed => Link::Guessed { unheard: lan.adjacencies.unheard() },
-            None if segment.is_guessed => Link::OffSubnet,
-            Some(lan) => Link::Up { unheard: lan.adjacencies.unheard() },
-            None => Link::Down { interface: segment.name.clone() },
+            Some(lan) if segment.is_guessed => LanLink::Guessed { unheard: lan.adjacencies.unheard() },
+            None if segment.is_guessed => LanLink::OffSubnet,
+            Some(lan) => LanLink::Up { unheard: lan.adjacencies.unheard() },
+            None => LanLink::Down { interface: segment.name.clone() },
         }
     }
 
@@ -563,11 +563,11 @@ mod tests {
     #[test]
     fn silent_peer_is_unheard_and_the_vip_is_announced_when_it_goes_and_returns() {
         let mut pair = Pair::settled("office");
-        let heard = Link::Up { unheard: BTreeSet::new() };
+        let heard = LanLink::Up { unheard: BTreeSet::new() };
         assert_eq!((pair.run(3, true), pair.members[0].link(VIP)), (0, heard.clone()));
         pair.members[0].poll_links_changed();
         assert!(pair.run(3, false) > 0 && pair.members[0].poll_links_changed());
-        assert_eq!(pair.members[0].link(VIP), Link::Up { unheard: BTreeSet::from([MemberId(2)]) });
+        assert_eq!(pair.members[0].link(VIP), LanLink::Up { unheard: BTreeSet::from([MemberId(2)]) });
         assert_eq!(pair.members[0].unheard(&Offering(2)).len(), 1);
         assert!(pair.members[0].unheard(&Offering(1)).is_empty(), "a member of another LAN");
         assert!(!pair.members[0].has_proxy(VIP, None, &Offering(2)));
@@ -587,9 +587,9 @@ mod tests {
         holder.set_segments(now, BTreeMap::from([(VIP, Segment { mac: [9; 6], ..segment(1) })]));
         assert_eq!(holder.poll_transmit(now), Some((1, packets::announcement(VIP, [9; 6], false))));
         holder.set_segments(now, BTreeMap::from([(VIP, Segment { is_running: false, ..segment(1) })]));
-        assert_eq!(holder.link(VIP), Link::Down { interface: "eth0".to_owned() });
+        assert_eq!(holder.link(VIP), LanLink::Down { interface: "eth0".to_owned() });
         holder.set_segments(now, BTreeMap::new());
-        assert_eq!(holder.link(VIP), Link::OffSubnet);
+        assert_eq!(holder.link(VIP), LanLink::OffSubnet);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use crate::decode::MAX_MESSAGE_BYTES;
 
 const SECOND: Duration = Duration::from_secs(1);
 const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
-const EXTERNAL: Settings = Settings {
+const EXTERNAL: SessionSettings = SessionSettings {
     local_asn: 65_001,
     peer_asn: Some(65_000),
     router_id: Ipv4Addr::new(10, 0, 0, 9),
@@ -42,7 +42,7 @@ fn update(attributes: &[u8], prefixes: &[u8]) -> Vec<u8> {
     frame(2, &[&[0, 0][..], &(attributes.len() as u16).to_be_bytes(), attributes, prefixes].concat())
 }
 
-fn established(settings: Settings, capabilities: &[&[u8]]) -> (Instant, Session) {
+fn established(settings: SessionSettings, capabilities: &[&[u8]]) -> (Instant, Session) {
     let now = crate::test_epoch();
     let mut session = Session::new(now, settings);
     session.handle_bytes(now, &[open(capabilities), frame(4, &[])].concat());
@@ -62,8 +62,8 @@ fn contains(bytes: &[u8], part: &[u8]) -> bool {
     bytes.windows(part.len()).any(|window| window == part)
 }
 
-fn over_ipv6() -> Settings {
-    Settings { next_hop: "fd00::11".parse().unwrap(), ..EXTERNAL }
+fn over_ipv6() -> SessionSettings {
+    SessionSettings { next_hop: "fd00::11".parse().unwrap(), ..EXTERNAL }
 }
 
 fn reason(session: &Session) -> &str {
@@ -72,7 +72,7 @@ fn reason(session: &Session) -> &str {
 
 #[test]
 fn open_offers_multiprotocol_and_four_byte_numbers_but_no_graceful_restart() {
-    let settings = Settings { local_asn: 4_200_000_000, ..EXTERNAL };
+    let settings = SessionSettings { local_asn: 4_200_000_000, ..EXTERNAL };
     let head = [4, 0x5b, 0xa0, 0, 30, 10, 0, 0, 9, 16, 2, 14];
     let expected = frame(1, &[&head, IPV4, &[2, 0, 65, 4, 0xfa, 0x56, 0xea, 0]].concat());
     assert_eq!(Session::new(crate::test_epoch(), settings).poll_transmit(), expected);
@@ -100,7 +100,7 @@ fn external_route_has_origin_igp_a_sequence_the_own_next_hop_and_no_local_prefer
 
 #[test]
 fn internal_route_has_an_empty_path_and_a_local_preference_that_a_shutdown_lowers() {
-    let (_, mut session) = established(Settings { local_asn: 65_000, ..EXTERNAL }, &[IPV4, AS4]);
+    let (_, mut session) = established(SessionSettings { local_asn: 65_000, ..EXTERNAL }, &[IPV4, AS4]);
     let sent = advertise(&mut session, &[VIP], Attributes { prepend: 2, ..Attributes::default() });
     let attributes = [0x40, 1, 1, 0, 0x40, 2, 0, 0x40, 3, 4, 10, 0, 1, 11, 0x40, 5, 4, 0, 0, 0, 100];
     assert_eq!(sent, update(&attributes, &[32, 192, 0, 2, 1]));
@@ -115,7 +115,7 @@ fn internal_route_has_an_empty_path_and_a_local_preference_that_a_shutdown_lower
 #[test]
 fn old_router_gets_two_byte_paths() {
     let path = |local_asn| {
-        let (_, mut session) = established(Settings { local_asn, ..EXTERNAL }, &[]);
+        let (_, mut session) = established(SessionSettings { local_asn, ..EXTERNAL }, &[]);
         advertise(&mut session, &[VIP], Attributes::default())
     };
     assert!(
@@ -163,7 +163,8 @@ fn largest_updates_fit_into_a_message() {
     };
     let addresses: Vec<IpAddr> =
         (0..1000).map(|number| [0x2001, 0xdb8, 0, 0, 0, 0, 0, number].into()).collect();
-    let settings = Settings { local_asn: 4_200_000_000, next_hop: "fe80::11".parse().unwrap(), ..EXTERNAL };
+    let settings =
+        SessionSettings { local_asn: 4_200_000_000, next_hop: "fe80::11".parse().unwrap(), ..EXTERNAL };
     let sent = advertise(&mut established(settings, &[IPV6]).1, &addresses, attributes);
     let (mut reader, mut count) = (SliceReader::new(&sent), 0);
     while !reader.is_empty() {
@@ -308,7 +309,7 @@ proptest! {
     }
 }
 
-fn answer(settings: Settings, capabilities: &[&[u8]]) -> Session {
+fn answer(settings: SessionSettings, capabilities: &[&[u8]]) -> Session {
     let mut session = Session::new(crate::test_epoch(), settings);
     session.handle_bytes(crate::test_epoch(), &[open(capabilities), frame(4, &[])].concat());
     session
@@ -316,16 +317,16 @@ fn answer(settings: Settings, capabilities: &[&[u8]]) -> Session {
 
 #[test]
 fn external_peer_may_have_any_number_but_the_speakers() {
-    let any = Settings { peer_asn: None, ..EXTERNAL };
+    let any = SessionSettings { peer_asn: None, ..EXTERNAL };
     assert_eq!(answer(any, &[IPV4]).peer_asn(), Some(65_000));
-    assert!(reason(&answer(Settings { local_asn: 65_000, ..any }, &[IPV4])).contains("external"));
+    assert!(reason(&answer(SessionSettings { local_asn: 65_000, ..any }, &[IPV4])).contains("external"));
 }
 
 #[test]
 fn role_is_offered_and_must_suit_the_routers_if_that_has_one() {
     for (role, own, suitable) in [(Role::Customer, 3, 0), (Role::RouteServerClient, 2, 1), (Role::Peer, 4, 4)]
     {
-        let settings = Settings { role: Some(role), ..EXTERNAL };
+        let settings = SessionSettings { role: Some(role), ..EXTERNAL };
         assert!(contains(&answer(settings, &[IPV4]).poll_transmit(), &[9, 1, own]));
         for theirs in 0..5 {
             let session = answer(settings, &[IPV4, &[9, 1, theirs]]);
@@ -348,7 +349,8 @@ fn first_routes_are_followed_by_end_of_rib_for_each_family() {
 #[test]
 fn global_next_hop_is_followed_by_the_link_local_one() {
     let link_local: Ipv6Addr = "fe80::11".parse().unwrap();
-    let (_, mut session) = established(Settings { link_local: Some(link_local), ..over_ipv6() }, &[IPV6]);
+    let (_, mut session) =
+        established(SessionSettings { link_local: Some(link_local), ..over_ipv6() }, &[IPV6]);
     let bytes = advertise(&mut session, &["2001:db8::1".parse().unwrap()], Attributes::default());
     let global: Ipv6Addr = "fd00::11".parse().unwrap();
     assert!(contains(&bytes, &[&[32][..], &global.octets(), &link_local.octets()].concat()));

@@ -12,7 +12,7 @@ struct Member {
     is_peer_active: bool,
 }
 
-impl Host for Member {
+impl CoordinatorHost for Member {
     fn catalog(&self) -> &Catalog {
         &self.catalog
     }

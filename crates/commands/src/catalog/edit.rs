@@ -8,7 +8,7 @@ use hyper::StatusCode;
 use phalanx_admin::{EditResult, EditWarning, FieldError};
 use phalanx_config::{ConfigError, ConfigErrorKind, printable};
 
-use crate::Daemon;
+use crate::DaemonArgs;
 use crate::actions::author;
 use crate::client::{Client, Request, Response, escaped, failure_as_json};
 use crate::output::{print, print_error, print_json, report_config_errors, report_invalid_file};
@@ -38,7 +38,7 @@ pub(crate) struct EditOptions {
     #[arg(long)]
     pub(super) verbose: bool,
     #[command(flatten)]
-    pub(crate) daemon: Daemon,
+    pub(crate) daemon: DaemonArgs,
 }
 
 impl EditOptions {

@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use hyper::header;
 use phalanx_config::{NOT_SHOWN, printable, printable_toml};
 
-use crate::Daemon;
+use crate::DaemonArgs;
 use crate::client::Request;
 use crate::output::{print, print_error, print_json};
 
@@ -24,7 +24,7 @@ pub struct Export {
     #[arg(long, value_name = "FILE")]
     etag_file: Option<PathBuf>,
     #[command(flatten)]
-    daemon: Daemon,
+    daemon: DaemonArgs,
 }
 
 pub(crate) async fn export(Export { source, site, etag_file, daemon }: &Export) -> anyhow::Result<ExitCode> {

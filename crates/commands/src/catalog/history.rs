@@ -7,7 +7,7 @@ use hyper::Method;
 use phalanx_admin::History;
 
 use super::edit::EditOptions;
-use crate::Daemon;
+use crate::DaemonArgs;
 use crate::client::{Request, escaped};
 use crate::output::{print, print_json};
 use crate::text::{self, Detail};
@@ -22,7 +22,7 @@ pub struct ListHistory {
     #[arg(long)]
     verbose: bool,
     #[command(flatten)]
-    pub(crate) daemon: Daemon,
+    pub(crate) daemon: DaemonArgs,
 }
 
 /// The arguments of `phalanx rollback`.
@@ -56,7 +56,7 @@ pub(crate) async fn rollback(Rollback { revision, options }: &Rollback) -> anyho
     options.report(&client, &options.send(&client, request).await?, None)
 }
 
-pub(crate) async fn acknowledge(daemon: &Daemon) -> anyhow::Result<ExitCode> {
+pub(crate) async fn acknowledge(daemon: &DaemonArgs) -> anyhow::Result<ExitCode> {
     let client = daemon.connection.for_action()?;
     let options = EditOptions { dry_run: false, force: false, verbose: false, daemon: daemon.clone() };
     let response = options.send(&client, Request::new(Method::DELETE, "/v1/conflicts")).await?;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use phalanx_flow::cache_fill::FRESH_MS;
 use phalanx_flow::{FlowKey, Record};
 use phalanx_replication::{
-    Change, Flows as _, Ranking as _, aged, cache_entries_of_departed, plan_cache_offers,
+    Flows as _, Ranking as _, RowTableChange, aged, cache_entries_of_departed, plan_cache_offers,
 };
 
 use super::Control;
@@ -38,7 +38,12 @@ fn is_idle(record: &Record) -> bool {
 impl Control {
     /// Handles departed members: sends cached flows that lost all their holders (owner and backups) to the new holders,
     /// and flushes the flows that the departed members owned.
-    pub(super) fn offer_cached(&mut self, now: Instant, old: &Arc<TableRanking>, change: &Change<'_>) {
+    pub(super) fn offer_cached(
+        &mut self,
+        now: Instant,
+        old: &Arc<TableRanking>,
+        change: &RowTableChange<'_>,
+    ) {
         // An earlier loss may have flushed entries that this loss needs, so its snapshot is extended.
         let mut kept = self.cache_snapshot.take().unwrap_or_else(|| CacheSnapshot {
             at: now,
@@ -57,7 +62,7 @@ impl Control {
         kept.records.extend(cached.into_iter().map(|record| (record.key, record)));
         kept.records.retain(|_, record| counts(record));
         // The table from before the first loss shows which flows have lost all their holders.
-        let change = Change { old: &*kept.base, ..*change };
+        let change = RowTableChange { old: &*kept.base, ..*change };
         let mut records: Vec<Record> = kept.records.values().copied().collect();
         records.sort_by_key(|record| record.key);
         let offers = plan_cache_offers(&change, records.iter().copied());
@@ -77,7 +82,7 @@ impl Control {
     ///
     /// Fresh (recently used) entries stay (rule 1). So do entries that no member would send again: those of other
     /// owners, and those without a reachable holder in `base`.
-    fn flush_departed(&self, change: &Change<'_>, base: &TableRanking) -> Vec<Record> {
+    fn flush_departed(&self, change: &RowTableChange<'_>, base: &TableRanking) -> Vec<Record> {
         let cached = self.forwarder.cached();
         if self.settings.flush_on_leave && self.settings.cache {
             let is_reachable =

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use phalanx_flow::entry::SITES;
 use phalanx_flow::row_table::{RowTable, SiteRule};
 use phalanx_flow::{FlowKey, FlowSeed, MemberId, MemberSlot, Row, flow_hash};
-use phalanx_replication::{Ahead, Change, Holders, MAX_HOLDERS, Ranking, Survivors};
+use phalanx_replication::{Ahead, Holders, MAX_HOLDERS, Ranking, RowTableChange, Survivors};
 
 /// A row table that implements [`Ranking`].
 #[derive(Clone)]
@@ -106,13 +106,13 @@ pub struct TableChange {
 
 impl TableChange {
     /// The change from the perspective of `local`. `caches` are the members with `cache = "all"`.
-    pub fn seen_by<'a>(&'a self, local: MemberId, caches: &'a BTreeSet<MemberId>) -> Change<'a> {
+    pub fn seen_by<'a>(&'a self, local: MemberId, caches: &'a BTreeSet<MemberId>) -> RowTableChange<'a> {
         let ahead = self.ahead.as_ref().map(|sent| Ahead {
             base: &*sent.base,
             ranking: &*sent.ranking,
             members: &sent.members,
         });
-        Change { local, old: &*self.old, new: &*self.new, survivors: &self.survivors, caches, ahead }
+        RowTableChange { local, old: &*self.old, new: &*self.new, survivors: &self.survivors, caches, ahead }
     }
 }
 

@@ -7,13 +7,13 @@ use phalanx_control::overrides::{MAX_BLOCKS, OverrideRequest, OverrideValue, Sub
 use phalanx_forwarder::Block;
 
 use super::name_lookup;
-use super::{Actions, FORCE_HINT, refuse_if, validated_duration};
+use super::{ActionContext, FORCE_HINT, refuse_if, validated_duration};
 
 /// The shortest prefixes that need no `force`. No single network is allocated a shorter one.
 const SHORTEST_IPV4: u8 = 8;
 const SHORTEST_IPV6: u8 = 16;
 
-impl Actions<'_> {
+impl ActionContext<'_> {
     /// Validates `phalanx block`, and returns the override to set and the reply for the operator. Refuses a block that
     /// exceeds the limit, or that looks like a mistake and is not forced.
     pub fn prepare_block(&self, order: &BlockOrder) -> Result<(Vec<OverrideRequest>, Done), Refusal> {

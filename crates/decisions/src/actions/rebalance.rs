@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use phalanx_admin::{BackendShare, Done, Rebalance, RebalanceOrder, Refusal, rough_duration};
 use phalanx_config::{OwnerSite, Protocol, ServiceSpec, counted};
-use phalanx_control::rebalance::{Plan, Victims};
+use phalanx_control::rebalance::{EvictionPlan, Victims};
 use phalanx_flow::MemberId;
 
 use crate::problems::named;
@@ -84,7 +84,7 @@ pub fn describe_release(order: &RebalanceOrder, count: u64, missing: &[u32]) -> 
 }
 
 /// Returns the time that the evictions take.
-pub fn length(order: &RebalanceOrder, plan: &Plan) -> Duration {
+pub fn length(order: &RebalanceOrder, plan: &EvictionPlan) -> Duration {
     Duration::from_secs(plan.evicts()) / order.rate.unwrap_or(RebalanceOrder::DEFAULT_RATE)
 }
 
@@ -96,7 +96,7 @@ pub fn length(order: &RebalanceOrder, plan: &Plan) -> Duration {
 pub fn describe(
     order: &RebalanceOrder,
     protocol: Protocol,
-    plan: &Plan,
+    plan: &EvictionPlan,
     remaining: u64,
     members: &[MemberId],
 ) -> Done {

@@ -9,11 +9,11 @@ use phalanx_flow::member::Liveness;
 use phalanx_membership::MemberView;
 
 use super::name_lookup;
-use super::{Actions, FORCE_HINT, refuse_if, validated_duration};
+use super::{ActionContext, FORCE_HINT, refuse_if, validated_duration};
 
 type Prepared = Result<(Vec<OverrideRequest>, Done), Refusal>;
 
-impl Actions<'_> {
+impl ActionContext<'_> {
     /// Returns the override for `phalanx drain --site`, and its result. Without `force`, it refuses to drain an
     /// unreachable site, or one that clients still need.
     pub(super) fn prepare_site_drain(&self, order: &Order, site: &str, vips: &[VipStatus]) -> Prepared {

@@ -8,7 +8,7 @@ use phalanx_control::overrides::{Cause, Overrides, Subject};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::BackendKey;
 
-use super::{Actions, FORCE_HINT};
+use super::{ActionContext, FORCE_HINT};
 
 /// Returns true if `on_recovery = "stay"` keeps the backend drained.
 pub fn has_standby_drain(
@@ -22,7 +22,7 @@ pub fn has_standby_drain(
         && drain().is_some_and(|set| set.cause() == Some(Cause::Failure))
 }
 
-impl Actions<'_> {
+impl ActionContext<'_> {
     /// Returns the server that takes the writes if `drained` has the service's writer.
     pub(super) fn successor<'s>(
         &self,

@@ -6,10 +6,10 @@ use phalanx_control::overrides::{Cause, OverrideRequest, OverrideValue, Replaced
 use phalanx_flow::MemberId;
 
 use super::configured_value::configured_value;
-use super::{Actions, Target, name_lookup, refuse_if, refuse_keep_others_without_host};
+use super::{ActionContext, Target, name_lookup, refuse_if, refuse_keep_others_without_host};
 use crate::problems::named;
 
-impl Actions<'_> {
+impl ActionContext<'_> {
     /// Returns the overrides for `phalanx undrain`, and its result.
     pub fn prepare_undrain(&self, order: &Order) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         refuse_keep_others_without_host(order)?;

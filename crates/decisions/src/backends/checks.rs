@@ -16,10 +16,10 @@ use phalanx_flow::BackendId;
 use phalanx_forwarder::ServiceKey;
 
 pub use self::diagnosis::{OwnAddress, Symptom, silent_vip_causes};
-pub use self::reported::Report;
+pub use self::reported::ReportedHealth;
 use self::reported::{Reported, Server};
 pub(crate) use self::results::Latest;
-pub use self::results::{BackendCheck, Checked, HealthChange, HealthStatusHandle, Outcome, Subscriber};
+pub use self::results::{BackendCheck, CheckResult, Checked, HealthChange, HealthStatusHandle, Subscriber};
 pub use self::state_machine::Health;
 pub(crate) use self::state_machine::Tracker;
 use self::state_machine::{Event, Thresholds};
@@ -154,7 +154,11 @@ impl Checks {
     }
 
     /// Replaces the health of the members' servers that this member does not check. Returns the changes.
-    pub(crate) fn set_reports(&mut self, wall_clock: SystemTime, reports: Vec<Report>) -> Vec<HealthChange> {
+    pub(crate) fn set_reports(
+        &mut self,
+        wall_clock: SystemTime,
+        reports: Vec<ReportedHealth>,
+    ) -> Vec<HealthChange> {
         let changes = self.reported.replace(wall_clock, reports, &self.servers);
         self.publish();
         changes

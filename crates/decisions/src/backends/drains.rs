@@ -13,7 +13,7 @@ use phalanx_flow::MemberId;
 use self::manual_recovery::{Failed, Siblings, siblings};
 use self::provisional::request;
 use crate::backends::votes::Tally;
-use crate::backends::{Context, Finding, ServiceBackend, Verdicts};
+use crate::backends::{Context, FailoverProblem, ServiceBackend, Verdicts};
 use crate::member::fitness::Isolation;
 
 /// A member whose checks alone have failed has stepped aside within this time after its next check.
@@ -96,7 +96,7 @@ impl Verdicts {
     }
 
     /// Finds the failovers that a peer's objection has blocked for so long that this member evidently cannot step aside.
-    pub(crate) fn blocked_failovers(&self, now: Instant) -> Vec<Finding> {
+    pub(crate) fn blocked_failovers(&self, now: Instant) -> Vec<FailoverProblem> {
         if self.peers.view.get(self.local).is_none_or(|own| own.metadata.weight == 0) {
             return Vec::new();
         }
@@ -110,9 +110,9 @@ impl Verdicts {
             let backend = (service.key(), spec.key());
             if now >= since + check.interval + check.timeout + STEPS_ASIDE_WITHIN
                 && let Tally::Objection(objector) = self.votes.tally(now, &backend, self.all_members())
-                && !findings.contains(&Finding::FailoverBlocked { backend, objector })
+                && !findings.contains(&FailoverProblem::FailoverBlocked { backend, objector })
             {
-                findings.push(Finding::FailoverBlocked { backend, objector });
+                findings.push(FailoverProblem::FailoverBlocked { backend, objector });
             }
         }
         findings

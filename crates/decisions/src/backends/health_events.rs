@@ -7,7 +7,7 @@ use crate::backends::Health;
 
 /// What a change of health means to the operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Outcome {
+pub enum ChangeMeaning {
     /// The backend passes its checks.
     Healthy,
     /// A new backend fails its first checks.
@@ -22,7 +22,7 @@ pub enum Outcome {
 
 /// A backend's change of health.
 #[derive(Clone, Copy, Debug)]
-pub struct Change {
+pub struct HealthEvent {
     /// The health before the change.
     pub before: Health,
     /// The health after the change.
@@ -33,25 +33,25 @@ pub struct Change {
     pub is_denied: bool,
 }
 
-impl Change {
+impl HealthEvent {
     /// Returns the outcome, or `None` if the change is no news.
-    pub const fn outcome(self) -> Option<Outcome> {
+    pub const fn outcome(self) -> Option<ChangeMeaning> {
         let denies_role = self.role.is_some() && self.is_denied;
         match (self.before, self.after) {
             (_, Health::Starting | Health::Unknown { .. }) => None,
             // After a start, most backends are found healthy, or with the role that they had before.
             (Health::Starting, Health::Healthy) => None,
             (Health::Starting, Health::Unhealthy) if denies_role => None,
-            (_, Health::Healthy) if self.role.is_some() => Some(Outcome::HasRole),
-            (_, Health::Healthy) => Some(Outcome::Healthy),
-            (_, Health::Unhealthy) if denies_role => Some(Outcome::LacksRole),
-            (Health::Unknown { in_use: false }, Health::Unhealthy) => Some(Outcome::NotHealthyYet),
-            (_, Health::Unhealthy) => Some(Outcome::Unhealthy),
+            (_, Health::Healthy) if self.role.is_some() => Some(ChangeMeaning::HasRole),
+            (_, Health::Healthy) => Some(ChangeMeaning::Healthy),
+            (_, Health::Unhealthy) if denies_role => Some(ChangeMeaning::LacksRole),
+            (Health::Unknown { in_use: false }, Health::Unhealthy) => Some(ChangeMeaning::NotHealthyYet),
+            (_, Health::Unhealthy) => Some(ChangeMeaning::Unhealthy),
         }
     }
 }
 
-impl Outcome {
+impl ChangeMeaning {
     /// The level of the event.
     pub const fn level(self) -> ChangeLevel {
         match self {
@@ -100,19 +100,19 @@ mod tests {
         const NEW: Health = Health::Unknown { in_use: false };
         let primary = Some(DatabaseRole::Primary);
         for (before, after, role, is_denied, expected) in [
-            (Healthy, Unhealthy, None, true, Some(Outcome::Unhealthy)),
-            (Healthy, Unhealthy, primary, false, Some(Outcome::Unhealthy)),
-            (Healthy, Unhealthy, primary, true, Some(Outcome::LacksRole)),
-            (Unhealthy, Healthy, None, false, Some(Outcome::Healthy)),
-            (Unhealthy, Healthy, primary, false, Some(Outcome::HasRole)),
-            (NEW, Unhealthy, None, true, Some(Outcome::NotHealthyYet)),
-            (NEW, Unhealthy, primary, true, Some(Outcome::LacksRole)),
+            (Healthy, Unhealthy, None, true, Some(ChangeMeaning::Unhealthy)),
+            (Healthy, Unhealthy, primary, false, Some(ChangeMeaning::Unhealthy)),
+            (Healthy, Unhealthy, primary, true, Some(ChangeMeaning::LacksRole)),
+            (Unhealthy, Healthy, None, false, Some(ChangeMeaning::Healthy)),
+            (Unhealthy, Healthy, primary, false, Some(ChangeMeaning::HasRole)),
+            (NEW, Unhealthy, None, true, Some(ChangeMeaning::NotHealthyYet)),
+            (NEW, Unhealthy, primary, true, Some(ChangeMeaning::LacksRole)),
             (Starting, Healthy, primary, false, None),
             (Starting, Unhealthy, primary, true, None),
-            (Starting, Unhealthy, primary, false, Some(Outcome::Unhealthy)),
+            (Starting, Unhealthy, primary, false, Some(ChangeMeaning::Unhealthy)),
             (Healthy, NEW, None, false, None),
         ] {
-            let change = Change { before, after, role, is_denied };
+            let change = HealthEvent { before, after, role, is_denied };
             assert_eq!(change.outcome(), expected, "{change:?}");
         }
     }

@@ -26,7 +26,7 @@ pub struct Context<'a> {
 
 /// A member's services, with the overrides applied.
 #[derive(Clone, Debug, Default)]
-pub struct Services {
+pub struct MemberServices {
     /// The services that it forwards.
     pub served: EffectiveServices,
     /// Those and the services of other `"local"` sites.
@@ -41,7 +41,7 @@ pub struct Services {
     pub owner_site: OwnerSite,
 }
 
-impl Services {
+impl MemberServices {
     /// Iterates over the services whose backends this member reaches over the network. A server on the members is left out,
     /// because all members have the same results for it.
     pub(crate) fn reached_from_here(&self) -> impl Iterator<Item = &ServiceSpec> {
@@ -53,7 +53,7 @@ impl Services {
 
 /// The other members.
 #[derive(Clone, Debug, Default)]
-pub struct Peers {
+pub struct PeerViews {
     /// The members that share this one's row table.
     pub view: Arc<View>,
     /// The members of all sites.
@@ -71,7 +71,7 @@ pub struct LostMember {
     pub is_remote: bool,
 }
 
-impl Peers {
+impl PeerViews {
     /// Returns the sites that have a lost member, and no other.
     pub(crate) fn lost_sites(&self) -> BTreeSet<String> {
         let has_member =

@@ -22,7 +22,7 @@ pub use self::health_table::HealthTable;
 use self::silent_sites::{leave_out, leave_out_lost_sites};
 pub use self::site_preference::prefers_site;
 pub use self::usable_backends::{Fallback, Usable};
-use crate::backends::{Health, Services};
+use crate::backends::{Health, MemberServices};
 
 /// The backends for new flows at one time, with one list per service.
 #[derive(Clone, Debug, Default)]
@@ -54,20 +54,20 @@ pub(crate) struct Cuts {
 
 impl Selection {
     /// Selects the backends that need no check, because a starting member has no result yet.
-    pub fn first(now: Instant, services: &Services) -> Self {
+    pub fn first(now: Instant, services: &MemberServices) -> Self {
         let health = HealthTable::at_start(&services.served);
         Self::new(now, services, health, &Cuts::default(), SlowStart::default(), true)
     }
 
     pub(crate) fn new(
         now: Instant,
-        services: &Services,
+        services: &MemberServices,
         health: HealthTable,
         cuts: &Cuts,
         mut slow_start: SlowStart,
         is_joining: bool,
     ) -> Self {
-        let Services { served, owner_site, .. } = services;
+        let MemberServices { served, owner_site, .. } = services;
         let usable_at = |site: &String| -> Vec<Vec<RankedBackend>> {
             let usable = |service: &ServiceSpec| {
                 let mut usable = health.usable_at(*owner_site, service, site);

@@ -10,7 +10,7 @@ use phalanx_flow::MemberId;
 use phalanx_forwarder::BackendKey;
 use phalanx_testkit::members::member;
 
-use crate::backends::{Checked, Health, HealthTable, Outcome};
+use crate::backends::{CheckResult, Checked, Health, HealthTable};
 
 mod eviction;
 mod manual_recovery;
@@ -30,7 +30,7 @@ pub(crate) fn epoch() -> Instant {
 }
 
 /// Returns a check that takes no time.
-pub(crate) fn result_at(now: Instant, outcome: Outcome) -> Checked {
+pub(crate) fn result_at(now: Instant, outcome: CheckResult) -> Checked {
     Checked {
         began: now,
         ended: now,

@@ -25,10 +25,10 @@ use crate::backends::selection::silent_sites::SilentSites;
 use crate::backends::votes::{Claim, Votes};
 use crate::backends::writers::{Writers, needs_agreement};
 use crate::backends::{
-    CheckPlan, Checks, Context, Health, HealthChange, HealthTable, Paths, Peers, Report, Selection,
-    ServiceBackend, Services, Vote,
+    CheckPlan, Checks, Context, Health, HealthChange, HealthTable, MemberServices, Paths, PeerViews,
+    ReportedHealth, Selection, ServiceBackend, Vote,
 };
-use crate::member::fitness::{Isolation, Verdict};
+use crate::member::fitness::{Isolation, Judgement};
 
 /// One member's verdicts on all backends.
 ///
@@ -39,12 +39,12 @@ pub struct Verdicts {
     pub(crate) local: MemberId,
     pub(crate) checks: Checks,
     /// The services of the selection in force.
-    pub(crate) services: Arc<Services>,
+    pub(crate) services: Arc<MemberServices>,
     health: Arc<HealthTable>,
     slow_start: SlowStart,
     /// A backend in use has passed its first check, which `health` does not show yet.
     has_deferred_changes: bool,
-    pub(crate) peers: Peers,
+    pub(crate) peers: PeerViews,
     /// The peers to which this member has a connection.
     pub(crate) connected: BTreeSet<MemberId>,
     pub(crate) isolation: Isolation,
@@ -94,7 +94,7 @@ pub enum Output {
 
 /// A critical problem.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Finding {
+pub enum FailoverProblem {
     /// Several backends of a service with `primary_only` are healthy.
     SeveralPrimaries {
         /// The service.
@@ -126,7 +126,7 @@ impl Verdicts {
             health: Arc::default(),
             slow_start: SlowStart::default(),
             has_deferred_changes: false,
-            peers: Peers::default(),
+            peers: PeerViews::default(),
             connected: BTreeSet::new(),
             isolation: Isolation::default(),
             doubt: Doubt::default(),
@@ -160,10 +160,10 @@ impl Verdicts {
     }
 
     /// Returns the critical problems at present.
-    pub fn findings(&self, now: Instant) -> Vec<Finding> {
+    pub fn findings(&self, now: Instant) -> Vec<FailoverProblem> {
         let mut findings = self.blocked_failovers(now);
         findings.extend(self.primaries.findings(now, &self.services.served, &self.health, &self.checks));
-        findings.extend(self.provisional.disputed().map(Finding::FailoverDisputed));
+        findings.extend(self.provisional.disputed().map(FailoverProblem::FailoverDisputed));
         findings
     }
 
@@ -174,7 +174,7 @@ impl Verdicts {
 
     /// Selects the backends of `services` by the latest results. With `is_reload`, the checks are still those of the
     /// previous configuration.
-    pub fn select(&self, now: Instant, services: &Services, is_reload: bool) -> Selection {
+    pub fn select(&self, now: Instant, services: &MemberServices, is_reload: bool) -> Selection {
         let is_joining = !self.peers.view.has_joined(self.local);
         let results = if is_reload {
             self.checks.health_after_reload(&services.served, is_joining)
@@ -235,7 +235,7 @@ impl Verdicts {
     }
 
     /// Replaces the health of the servers that other members check.
-    pub fn handle_reports(&mut self, wall_clock: SystemTime, reports: Vec<Report>) {
+    pub fn handle_reports(&mut self, wall_clock: SystemTime, reports: Vec<ReportedHealth>) {
         let changes = self.checks.set_reports(wall_clock, reports);
         self.note_changes(changes);
     }
@@ -246,7 +246,7 @@ impl Verdicts {
     pub fn handle_in_force(
         &mut self,
         context: &mut Context<'_>,
-        services: &Arc<Services>,
+        services: &Arc<MemberServices>,
         selection: &Selection,
     ) -> Vec<FailedBackends> {
         let now = context.now;
@@ -282,7 +282,7 @@ impl Verdicts {
     // Inputs from the peers.
 
     /// Handles a change of the members.
-    pub fn handle_peers(&mut self, context: &mut Context<'_>, peers: Peers) {
+    pub fn handle_peers(&mut self, context: &mut Context<'_>, peers: PeerViews) {
         let others = || peers.cluster.members.iter().filter(|member| member.id != self.local);
         let voters = others().map(|member| member.id).collect();
         let suspected = others().filter(|member| member.is_unresponsive()).map(|member| member.id).collect();
@@ -359,7 +359,7 @@ impl Verdicts {
     // Other inputs.
 
     /// Handles the member's latest judgement of its own fitness.
-    pub fn handle_fitness(&mut self, context: &mut Context<'_>, fitness: &Verdict) {
+    pub fn handle_fitness(&mut self, context: &mut Context<'_>, fitness: &Judgement) {
         self.isolation = fitness.isolation;
         let was_cut_off = self.doubt == Doubt::CutOff;
         self.set_doubt(self.doubt.next(context.now, fitness.isolation == Isolation::CutOff));

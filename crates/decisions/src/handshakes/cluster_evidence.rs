@@ -11,7 +11,7 @@ use phalanx_forwarder::{BackendKey, ServiceKey};
 use super::ejection::is_ejected;
 use super::unserved_clients::UnservedClients;
 use crate::backends::ServiceBackend;
-use crate::handshakes::{Evidence, Verdict, judge, judge_share, working_backends};
+use crate::handshakes::{Diagnosis, Evidence, judge, judge_share, working_backends};
 use crate::problems::{BRIEF_OUTAGE, named};
 
 /// A member's own failures are significant if they reach 1 / `OWN_SHARE` of the handshakes that an average member
@@ -60,7 +60,7 @@ impl SilentBackends {
 type ByService = BTreeMap<ServiceKey, Vec<(BackendKey, Evidence)>>;
 
 /// The members' evidence about the services that member `local` suspects.
-pub struct Reports {
+pub struct ClusterEvidence {
     /// This member.
     pub local: MemberId,
     /// This member's evidence.
@@ -79,18 +79,18 @@ pub struct Reports {
     pub is_complete: bool,
 }
 
-/// The conclusions from a [`Reports`].
+/// The conclusions from a [`ClusterEvidence`].
 #[derive(Debug, Default)]
 pub struct Findings {
     /// What fails, by a service's name and perhaps one of its backends.
-    pub failures: BTreeMap<(String, Option<BackendKey>), Finding>,
+    pub failures: BTreeMap<(String, Option<BackendKey>), HandshakeProblem>,
     /// The backends to eject, by service.
     pub ejections: Vec<(ServiceKey, BTreeSet<BackendKey>)>,
 }
 
 /// A problem of a service or a backend.
 #[derive(Debug)]
-pub struct Finding {
+pub struct HandshakeProblem {
     /// What fails and why, as a sentence.
     pub detail: String,
     /// Clients fail, and not only briefly.
@@ -105,7 +105,7 @@ pub fn judge_services(
     now: Instant,
     services: &[ServiceSpec],
     overrides: &Overrides,
-    reports: Reports,
+    reports: ClusterEvidence,
 ) -> Findings {
     let members = reports.peers.len() as u64 + 1;
     let own = by_service(ByService::new(), reports.own);
@@ -121,7 +121,7 @@ pub fn judge_services(
                 findings.add(service, &verdict, Extent::All, symptoms);
                 // An ejection needs every member's evidence, because the backend may work for a member that did not
                 // reply.
-                if let Verdict::Backends(backends) = verdict
+                if let Diagnosis::Backends(backends) = verdict
                     && service.eject_for.is_some()
                     && reports.is_complete
                 {
@@ -146,7 +146,7 @@ pub fn judge_services(
                 service.name,
                 likely_causes(service.method, false)
             );
-            let finding = Finding { detail, is_critical: false };
+            let finding = HandshakeProblem { detail, is_critical: false };
             findings.failures.insert((service.name.clone(), Some(backend.key())), finding);
         }
     }
@@ -179,10 +179,10 @@ enum Effect {
 }
 
 impl Symptoms<'_> {
-    fn effect(self, service: &ServiceSpec, verdict: &Verdict) -> Effect {
+    fn effect(self, service: &ServiceSpec, verdict: &Diagnosis) -> Effect {
         let failing = service.backends.iter().map(BackendSpec::key).filter(|backend| match verdict {
-            Verdict::Service => true,
-            Verdict::Backends(failing) => failing.contains(backend),
+            Diagnosis::Service => true,
+            Diagnosis::Backends(failing) => failing.contains(backend),
         });
         let has_retries = service.method == Method::Snat && service.retries_in_force() > 0;
         match self.unserved.duration(failing.map(|backend| (service.key(), backend))) {
@@ -212,17 +212,17 @@ impl Findings {
             );
             let subject = (service.name.clone(), Some(backend.key()));
             if !self.failures.get(&subject).is_some_and(|known| known.is_critical) {
-                self.failures.insert(subject, Finding { detail, is_critical: false });
+                self.failures.insert(subject, HandshakeProblem { detail, is_critical: false });
             }
         }
     }
 
     /// Adds a failure for the service or for each failing backend, with the likely causes.
-    fn add(&mut self, service: &ServiceSpec, verdict: &Verdict, extent: Extent, symptoms: Symptoms<'_>) {
+    fn add(&mut self, service: &ServiceSpec, verdict: &Diagnosis, extent: Extent, symptoms: Symptoms<'_>) {
         let name = &service.name;
         let effect = symptoms.effect(service, verdict);
         let is_critical = effect == Effect::Outage;
-        let causes = likely_causes(service.method, *verdict == Verdict::Service);
+        let causes = likely_causes(service.method, *verdict == Diagnosis::Service);
         let causes = match extent {
             _ if symptoms.are_refusing => REFUSAL_CAUSES.to_owned(),
             // A complete outage looks like a share while the evidence still has earlier successes.
@@ -236,12 +236,12 @@ impl Findings {
             Extent::Through(member) => ("clients", format!(" through member {} only", named(member))),
             Extent::Share => ("some clients", String::new()),
         };
-        let Verdict::Backends(failing) = verdict else {
+        let Diagnosis::Backends(failing) = verdict else {
             if effect != Effect::HiddenByRetries {
                 let detail = format!(
                     "{who} cannot connect to service {name}{path}; likely causes: {causes}; or a scanner that ignores replies outnumbers the clients, which `phalanx top` shows"
                 );
-                self.failures.insert((name.clone(), None), Finding { detail, is_critical });
+                self.failures.insert((name.clone(), None), HandshakeProblem { detail, is_critical });
             }
             return;
         };
@@ -256,7 +256,8 @@ impl Findings {
                     "{who} cannot connect to backend {label} of service {name}{path}, although other backends work; likely causes: {causes}"
                 )
             };
-            self.failures.insert((name.clone(), Some(backend.key())), Finding { detail, is_critical });
+            self.failures
+                .insert((name.clone(), Some(backend.key())), HandshakeProblem { detail, is_critical });
         }
     }
 }
@@ -273,18 +274,18 @@ fn by_service(mut all: ByService, evidence: Vec<(ServiceBackend, Evidence)>) -> 
 /// member's path. A backend that fails a share of everyone's clients looks dead to a member whose handshakes complete at their
 /// backups.
 fn where_peers_succeed(
-    verdict: Verdict,
+    verdict: Diagnosis,
     own: &[(BackendKey, Evidence)],
     of_peers: &[(BackendKey, Evidence)],
-) -> Option<Verdict> {
+) -> Option<Diagnosis> {
     let working = working_backends(of_peers);
     match verdict {
-        Verdict::Service => {
+        Diagnosis::Service => {
             let mut failing = own.iter().filter(|(_, evidence)| evidence.counts().1 > 0);
-            failing.any(|(backend, _)| working.contains(backend)).then_some(Verdict::Service)
+            failing.any(|(backend, _)| working.contains(backend)).then_some(Diagnosis::Service)
         }
-        Verdict::Backends(failing) if failing.is_disjoint(&working) => None,
-        Verdict::Backends(failing) => Some(Verdict::Backends(&failing & &working)),
+        Diagnosis::Backends(failing) if failing.is_disjoint(&working) => None,
+        Diagnosis::Backends(failing) => Some(Diagnosis::Backends(&failing & &working)),
     }
 }
 

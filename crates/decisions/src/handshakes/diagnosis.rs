@@ -45,7 +45,7 @@ pub(super) struct Span {
 
 /// What fails.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Diagnosis {
     /// The service fails, and no backend is known to work.
     Service,
     /// These backends fail while others work.
@@ -55,7 +55,7 @@ pub enum Verdict {
 /// Judges a service by the evidence about its backends, of which each member may contribute some.
 ///
 /// With client affinity a single host's SYNs all reach one backend, so only retransmissions count against a backend.
-pub fn judge(evidence: &[(BackendKey, Evidence)], has_affinity: bool) -> Option<Verdict> {
+pub fn judge(evidence: &[(BackendKey, Evidence)], has_affinity: bool) -> Option<Diagnosis> {
     let (mut failing, mut service_fails) = (BTreeSet::new(), false);
     for span in 0..SPANS.len() {
         let backends = by_backend(evidence, span);
@@ -77,14 +77,14 @@ pub fn judge(evidence: &[(BackendKey, Evidence)], has_affinity: bool) -> Option<
         failing.extend(backends.iter().filter(|(_, span)| fails(span)).map(|(backend, _)| *backend));
     }
     if failing.is_empty() {
-        service_fails.then_some(Verdict::Service)
+        service_fails.then_some(Diagnosis::Service)
     } else {
-        Some(Verdict::Backends(failing))
+        Some(Diagnosis::Backends(failing))
     }
 }
 
 /// Finds what fails a twentieth of a service's clients, where [`judge`] finds no outage. That is no reason to eject.
-pub fn judge_share(evidence: &[(BackendKey, Evidence)], has_affinity: bool) -> Option<Verdict> {
+pub fn judge_share(evidence: &[(BackendKey, Evidence)], has_affinity: bool) -> Option<Diagnosis> {
     // The longest span tells best which backends differ.
     (0..SPANS.len()).rev().find_map(|span| {
         let backends = by_backend(evidence, span);
@@ -113,9 +113,9 @@ pub fn judge_share(evidence: &[(BackendKey, Evidence)], has_affinity: bool) -> O
         let failing: BTreeSet<_> =
             backends.iter().filter(|(_, own)| stands_out(own)).map(|(backend, _)| *backend).collect();
         if failing.is_empty() {
-            retries_fail.then_some(Verdict::Service)
+            retries_fail.then_some(Diagnosis::Service)
         } else {
-            Some(Verdict::Backends(failing))
+            Some(Diagnosis::Backends(failing))
         }
     })
 }

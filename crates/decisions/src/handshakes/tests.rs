@@ -45,8 +45,8 @@ fn backend(number: u8) -> BackendKey {
     IpAddr::from([10, 0, 2, number]).into()
 }
 
-fn backends(numbers: &[u8]) -> Option<Verdict> {
-    Some(Verdict::Backends(numbers.iter().copied().map(backend).collect()))
+fn backends(numbers: &[u8]) -> Option<Diagnosis> {
+    Some(Diagnosis::Backends(numbers.iter().copied().map(backend).collect()))
 }
 
 impl Member {
@@ -86,7 +86,7 @@ impl Member {
     }
 
     /// Lets a second pass, in which each entry begins that many handshakes with a backend. Returns the verdict.
-    fn step(&mut self, clients: &[(u8, Client, u32)]) -> Option<Verdict> {
+    fn step(&mut self, clients: &[(u8, Client, u32)]) -> Option<Diagnosis> {
         self.second += 1;
         let (second, timeout) = (self.second, self.half_open_timeout);
         self.table.retain(|key, (_, began, _)| second < *began + timeout && !self.established.contains(key));
@@ -119,7 +119,7 @@ impl Member {
     }
 
     /// Repeats [`Self::step`] with clients in every `period`-th second, and returns the first verdict.
-    fn run(&mut self, seconds: u64, period: u64, clients: &[(u8, Client, u32)]) -> Option<Verdict> {
+    fn run(&mut self, seconds: u64, period: u64, clients: &[(u8, Client, u32)]) -> Option<Diagnosis> {
         (0..seconds).find_map(|second| self.step(if second % period == 0 { clients } else { &[] }))
     }
 }
@@ -167,7 +167,7 @@ fn udp_flows_and_recovered_connections_have_no_handshake() {
 fn outage_is_found_within_25_s_at_any_rate_and_forgotten_within_55_s() {
     for client in [Patient, Hasty] {
         for (count, period) in [(100, 1), (1, 1), (1, 5)] {
-            for (other, expected) in [(client, Some(Verdict::Service)), (Served, backends(&[1]))] {
+            for (other, expected) in [(client, Some(Diagnosis::Service)), (Served, backends(&[1]))] {
                 let mut member = Member::new();
                 assert_eq!(member.run(60, period, &[(1, Served, count), (2, Served, count)]), None);
                 assert_eq!(member.run(25, period, &[(1, client, count), (2, other, count)]), expected);
@@ -200,7 +200,7 @@ fn with_affinity_only_retransmissions_count_against_a_backend() {
 
 #[test]
 fn a_few_served_clients_do_not_hide_an_outage_and_a_few_failures_are_none() {
-    assert_eq!(Member::new().run(25, 1, &[(1, Patient, 20), (1, Served, 1)]), Some(Verdict::Service));
+    assert_eq!(Member::new().run(25, 1, &[(1, Patient, 20), (1, Served, 1)]), Some(Diagnosis::Service));
     assert_eq!(Member::new().run(100, 1, &[(1, Patient, 1), (1, Served, 5)]), None);
 }
 
@@ -216,7 +216,7 @@ fn handshakes_that_complete_only_after_they_have_failed_are_an_outage() {
         // The verdict must last beyond the first seconds, in which nothing completes.
         member.step(&[(1, Patient, 20)]).filter(|_| member.second > 20)
     });
-    assert_eq!(verdict, Some(Verdict::Service));
+    assert_eq!(verdict, Some(Diagnosis::Service));
 }
 
 #[test]
@@ -248,7 +248,7 @@ fn members_together_know_what_none_knows_alone() {
 }
 
 /// Returns the first verdict of [`judge_share`] in a minute of these clients.
-fn share(member: &mut Member, clients: &[(u8, Client, u32)]) -> Option<Verdict> {
+fn share(member: &mut Member, clients: &[(u8, Client, u32)]) -> Option<Diagnosis> {
     (0..60).find_map(|_| {
         assert_eq!(member.step(clients), None, "it is no outage");
         judge_share(&member.evidence(), member.has_affinity)
@@ -258,7 +258,7 @@ fn share(member: &mut Member, clients: &[(u8, Client, u32)]) -> Option<Verdict> 
 
 #[test]
 fn twentieth_of_the_real_clients_is_a_problem_and_noise_is_none() {
-    let service = Some(Verdict::Service);
+    let service = Some(Diagnosis::Service);
     for (case, clients, expected) in [
         ("half of one backend's", &[(1, Patient, 2), (1, Served, 2), (2, Served, 4)][..], backends(&[1])),
         ("with short timeouts", &[(1, Hasty, 2), (1, Served, 2), (2, Served, 4)], backends(&[1])),
@@ -288,7 +288,7 @@ fn outage_of_all_backends_does_not_single_out_one_with_few_earlier_clients() {
     let mut member = Member::new();
     member.step(&[(1, Served, 11), (2, Served, 2), (3, Served, 10)]);
     let outage = [(1, Patient, 3), (2, Patient, 3), (3, Patient, 3)];
-    assert_eq!(share(&mut member, &outage), Some(Verdict::Service));
+    assert_eq!(share(&mut member, &outage), Some(Diagnosis::Service));
 }
 
 #[test]

@@ -38,7 +38,7 @@ const STRANGERS: [IpAddr; 2] = [
 
 /// The result of one test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum FirewallResult {
     /// The firewall admits most of the clients that the cluster has served, or else one made-up client.
     Admitted,
     /// It refuses all of some clients that the cluster has served.
@@ -49,7 +49,7 @@ pub enum Outcome {
     RefusedMadeUp,
 }
 
-impl Outcome {
+impl FirewallResult {
     /// The result for clients that the cluster has served.
     pub const fn of_known(admitted: usize, refused: usize) -> Self {
         match admitted {
@@ -78,7 +78,7 @@ pub enum HostSetup {
 enum Stage {
     Untested,
     Open,
-    Closed { is_handicap: bool, outcome: Outcome, example: IpAddr },
+    Closed { is_handicap: bool, outcome: FirewallResult, example: IpAddr },
     Admitting(IpAddr),
 }
 
@@ -150,14 +150,14 @@ impl FirewallTests {
     }
 
     /// Takes the result of a test that [`Self::update`] has asked for, with one of the clients that were refused.
-    pub fn handle_outcome(&mut self, key: ServiceKey, outcome: Outcome, refused: Option<IpAddr>) {
+    pub fn handle_outcome(&mut self, key: ServiceKey, outcome: FirewallResult, refused: Option<IpAddr>) {
         let Some(Service { stage, .. }) = self.services.get_mut(&key) else { return };
         let is_handicap = matches!(stage, Stage::Untested | Stage::Closed { is_handicap: true, .. });
         let is_closed = match outcome {
-            Outcome::Admitted => false,
+            FirewallResult::Admitted => false,
             // At a port that has been open, these are bans.
-            Outcome::RefusedMany => is_handicap,
-            Outcome::RefusedKnown | Outcome::RefusedMadeUp => true,
+            FirewallResult::RefusedMany => is_handicap,
+            FirewallResult::RefusedKnown | FirewallResult::RefusedMadeUp => true,
         };
         *stage = match refused {
             Some(example) if is_closed => Stage::Closed { is_handicap, outcome, example },
@@ -198,7 +198,7 @@ fn condition_of(spec: &ServiceSpec, state: &Service, setup: HostSetup) -> Option
         "open {} for the clients, or add the service to forwarder.bypass_firewall",
         spec.firewall_port()
     );
-    if state.refused >= if outcome == Outcome::RefusedKnown { 1 } else { MORE_THAN_A_SCAN } {
+    if state.refused >= if outcome == FirewallResult::RefusedKnown { 1 } else { MORE_THAN_A_SCAN } {
         let detail = match setup {
             HostSetup::Complete => {
                 format!(
@@ -216,10 +216,10 @@ fn condition_of(spec: &ServiceSpec, state: &Service, setup: HostSetup) -> Option
     if !is_handicap || setup == HostSetup::Incomplete {
         return None;
     }
-    let share = if outcome == Outcome::RefusedMany { "at least half" } else { "all" };
+    let share = if outcome == FirewallResult::RefusedMany { "at least half" } else { "all" };
     let effect =
         if state.is_addition { "" } else { ", so this member leaves the VIP to any peer that admits them" };
-    let hint = if outcome == Outcome::RefusedMadeUp && spec.allowed_sources.is_empty() {
+    let hint = if outcome == FirewallResult::RefusedMadeUp && spec.allowed_sources.is_empty() {
         "; if the port is open for other addresses, list them in allowed_sources"
     } else {
         ""
@@ -264,7 +264,7 @@ pub fn made_up_clients(service: &ServiceSpec, subnets: &[IpNet], taken: &BTreeSe
 mod tests {
     use phalanx_testkit::config::small;
 
-    use super::Outcome::{Admitted, RefusedKnown, RefusedMadeUp, RefusedMany};
+    use super::FirewallResult::{Admitted, RefusedKnown, RefusedMadeUp, RefusedMany};
     use super::*;
 
     /// One service of a member, whose rounds are [`TEST_EVERY`] apart.
@@ -288,7 +288,7 @@ mod tests {
         }
 
         /// Returns true if the service was tested.
-        fn round(&mut self, answers: Answers, outcome: Outcome) -> bool {
+        fn round(&mut self, answers: Answers, outcome: FirewallResult) -> bool {
             self.now += TEST_EVERY;
             let due = self.tests.update(self.now, &[self.service.key()].into(), Some(|_| answers));
             due.iter().for_each(|key| self.tests.handle_outcome(*key, outcome, Some(STRANGERS[0])));
@@ -367,9 +367,9 @@ mod tests {
             (2, 1, Admitted),
             (1, 0, Admitted),
         ] {
-            assert_eq!(Outcome::of_known(admitted, refused), expected, "{admitted} and {refused}");
+            assert_eq!(FirewallResult::of_known(admitted, refused), expected, "{admitted} and {refused}");
         }
-        assert_eq!([0, 1].map(Outcome::of_made_up), [RefusedMadeUp, Admitted]);
+        assert_eq!([0, 1].map(FirewallResult::of_made_up), [RefusedMadeUp, Admitted]);
     }
 
     #[test]

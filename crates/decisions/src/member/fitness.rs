@@ -30,11 +30,11 @@ pub mod routers;
 
 pub use comparison::{DemotionState, Outage, Serves};
 pub use isolation::{Contact, Isolation, Silences};
-pub use queries::{Queries, Query, Reports};
+pub use queries::{PeerServices, Queries, Query};
 
 /// What a member observes.
 #[derive(Clone, Copy, Debug)]
-pub struct Evidence<'a> {
+pub struct OwnCondition<'a> {
     /// The member.
     pub local: MemberId,
     /// Its view of the members that share its row table.
@@ -51,7 +51,7 @@ pub struct Evidence<'a> {
 
 /// What a member concludes.
 #[derive(Clone, Debug, Default)]
-pub struct Verdict {
+pub struct Judgement {
     /// Whether missing peers have failed, or this member is cut off.
     pub isolation: Isolation,
     /// Whether it leaves its flows to a peer.
@@ -64,7 +64,7 @@ pub struct Verdict {
     silent_period: Option<isolation::SilentPeriod>,
 }
 
-impl Verdict {
+impl Judgement {
     /// Lists the VIPs whose routes the member leaves to a peer, each with such a peer.
     pub fn better_served(&self) -> impl Iterator<Item = (IpAddr, MemberId)> {
         self.routes.keys().copied()
@@ -80,7 +80,7 @@ impl Verdict {
 /// Decides whether a member is cut off, and which flows and routes it leaves to a peer. `last` is the previous verdict.
 ///
 /// Call it several times per second, and when `peers` has the replies to a query.
-pub fn judge(now: Instant, own: &Evidence<'_>, peers: &Reports, last: &Verdict) -> Verdict {
+pub fn judge(now: Instant, own: &OwnCondition<'_>, peers: &PeerServices, last: &Judgement) -> Judgement {
     let silent_period = isolation::track_silence(now, &own.contact, last.silent_period);
     let first_passes = comparison::first_passes(now, own.outage, peers, &last.first_passes);
     // Some member's check always finds a recovered backend first. So a peer's pass is ignored until this member has
@@ -92,7 +92,7 @@ pub fn judge(now: Instant, own: &Evidence<'_>, peers: &Reports, last: &Verdict) 
             .is_some_and(|(passed, failed)| failed < passed)
     };
     let peers = &peers.without_passes(is_unconfirmed);
-    Verdict {
+    Judgement {
         awaited_checks: first_passes
             .keys()
             .filter(|key| !last.first_passes.contains_key(key))

@@ -7,12 +7,12 @@ use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_membership::View;
 
-use crate::actions::Actions;
+use crate::actions::ActionContext;
 
 /// Ends a refusal that gives other advice first, and that `force` overrides.
 const OR_FORCE_HINT: &str = ", or use --force to proceed anyway";
 
-impl Actions<'_> {
+impl ActionContext<'_> {
     /// Refuses a leave that would break connections, unless it is forced. `vip_risk` names a VIP that would be lost.
     pub fn check_leave(
         &self,

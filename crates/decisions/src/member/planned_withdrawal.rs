@@ -73,7 +73,7 @@ impl ClientTraffic {
 
 /// A member's wait for the routers.
 #[derive(Clone, Copy, Debug)]
-pub struct Wait {
+pub struct RouterWait {
     /// The stage that the withdrawal has reached.
     pub stage: Shutdown,
     since: Instant,
@@ -91,7 +91,7 @@ pub enum WaitEnd {
     Limit,
 }
 
-impl Wait {
+impl RouterWait {
     /// Begins the wait at its first stage.
     pub const fn new(now: Instant) -> Self {
         Self { stage: Shutdown::Lengthened, since: now, stage_since: now }
@@ -127,7 +127,7 @@ mod tests {
         let start = crate::test_epoch();
         let at = |second| start + Duration::from_secs(second);
         let mut traffic = ClientTraffic::default();
-        let mut wait = Wait::new(at(20));
+        let mut wait = RouterWait::new(at(20));
         let mut packets = 0;
         let end = (0..100).find_map(|second| {
             packets += u64::from(arrives(second));

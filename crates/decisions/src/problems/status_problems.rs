@@ -19,7 +19,7 @@ use crate::problems::{Code, Condition, Severity, Subject};
 const CERTIFICATE_NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
 
 /// The member's state at one time.
-pub struct Snapshot<'a> {
+pub struct StatusSnapshot<'a> {
     /// The time of day.
     pub wall_clock: SystemTime,
     /// The services in force.
@@ -91,8 +91,8 @@ impl HealthSource<'_> {
 }
 
 /// Returns all that is wrong in the snapshot.
-pub fn conditions(now: Instant, snapshot: Snapshot<'_>) -> Vec<Condition> {
-    let Snapshot { services, overrides, health, .. } = snapshot;
+pub fn conditions(now: Instant, snapshot: StatusSnapshot<'_>) -> Vec<Condition> {
+    let StatusSnapshot { services, overrides, health, .. } = snapshot;
     let mut found = Vec::new();
     for (code, detail) in snapshot.faults {
         found.push(condition!(code, Severity::Warning, "member cannot serve", detail));

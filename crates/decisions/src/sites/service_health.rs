@@ -5,7 +5,7 @@ use phalanx_config::{BackendSpec, ServiceSpec, services_named};
 use phalanx_flow::Method;
 
 use crate::backends::{HealthTable, ServiceBackend};
-use crate::handshakes::{Evidence, Verdict, judge};
+use crate::handshakes::{Diagnosis, Evidence, judge};
 
 /// The state of a member and its site.
 pub struct SiteState<'a> {
@@ -25,7 +25,7 @@ pub struct SiteState<'a> {
 
 /// What the handshakes at a site say about a service's clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Clients {
+pub enum ClientHealth {
     /// Nothing shows that they fail.
     NotFailing,
     /// None of the site's backends serves them.
@@ -87,18 +87,18 @@ pub fn judge_clients(
     health: &HealthTable,
     evidence: &[(ServiceBackend, Evidence)],
     was_failing: bool,
-) -> Clients {
+) -> ClientHealth {
     let of_service = evidence.iter().filter(|((key, _), _)| *key == service.key());
     let evidence: Vec<_> = of_service.map(|((_, backend), evidence)| (*backend, *evidence)).collect();
     let serving = service.backends.iter().filter(|backend| serves_site(site, service, backend, health));
     let serving: Vec<_> = serving.map(BackendSpec::key).collect();
     // The checks already keep clients away from such a site, and end that as soon as they pass.
     if serving.is_empty() {
-        return Clients::NotFailing;
+        return ClientHealth::NotFailing;
     }
     let is_failing = match judge(&evidence, service.affinity.is_some()) {
-        Some(Verdict::Service) => true,
-        Some(Verdict::Backends(failing)) => serving.iter().all(|backend| failing.contains(backend)),
+        Some(Diagnosis::Service) => true,
+        Some(Diagnosis::Backends(failing)) => serving.iter().all(|backend| failing.contains(backend)),
         None => false,
     };
     // Beside a failure, a completion may be older than the fault.
@@ -107,10 +107,10 @@ pub fn judge_clients(
         serving.contains(backend) && completed > 0 && failed == 0
     });
     if is_failing {
-        Clients::Failing
+        ClientHealth::Failing
     } else if was_failing && !has_recovered && service.method == Method::Snat {
-        Clients::FailingIfPrefixIsSilent
+        ClientHealth::FailingIfPrefixIsSilent
     } else {
-        Clients::NotFailing
+        ClientHealth::NotFailing
     }
 }

@@ -13,7 +13,7 @@ const NOTICED_WITHIN_MS: u64 = 20_000;
 
 /// A time in which a member reported a site as unreachable.
 #[derive(Debug)]
-pub struct Outage {
+pub struct SiteOutage {
     site: String,
     began_ms: u64,
     end: End,
@@ -28,8 +28,8 @@ enum End {
 }
 
 /// Finds the outages in one member's `events`, which are sorted by time. `lasts` says whether a site is unreachable now.
-pub fn outages(events: &[Event], lasts: impl Fn(&str) -> bool) -> Vec<Outage> {
-    let mut outages: Vec<Outage> = Vec::new();
+pub fn outages(events: &[Event], lasts: impl Fn(&str) -> bool) -> Vec<SiteOutage> {
+    let mut outages: Vec<SiteOutage> = Vec::new();
     for event in events.iter().filter(|event| event.code.as_deref() == Some(Code::SiteUnreachable.name())) {
         let Some(site) = &event.subject.site else { continue };
         let is_heal = event.level == ChangeLevel::Info;
@@ -39,7 +39,7 @@ pub fn outages(events: &[Event], lasts: impl Fn(&str) -> bool) -> Vec<Outage> {
             open.end = if is_heal { End::HealedAt(event.at_ms) } else { End::Unknown };
         }
         if !is_heal {
-            outages.push(Outage { site: site.clone(), began_ms: event.at_ms, end: End::Lasts });
+            outages.push(SiteOutage { site: site.clone(), began_ms: event.at_ms, end: End::Lasts });
         }
     }
     // These sites are no longer unreachable, but no event says since when.
@@ -52,7 +52,7 @@ pub fn outages(events: &[Event], lasts: impl Fn(&str) -> bool) -> Vec<Outage> {
 /// Marks those of one member's events that one of its `outages` explains.
 pub fn mark_explained(
     events: &mut [Event],
-    outages: &[Outage],
+    outages: &[SiteOutage],
     services: &[ServiceSpec],
     site_of: impl Fn(MemberId) -> String,
 ) {
@@ -74,7 +74,7 @@ pub fn mark_explained(
     }
 }
 
-impl Outage {
+impl SiteOutage {
     /// Whether this outage can explain the event by its time. A failure must coincide with the cut, and a recovery with
     /// the heal.
     fn coincides_with(&self, event: &Event) -> bool {

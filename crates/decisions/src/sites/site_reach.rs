@@ -43,15 +43,15 @@ pub struct SiteMember {
 }
 
 /// How one member of each site sees all sites.
-pub type Reports = BTreeMap<String, Vec<SiteStatus>>;
+pub type SiteReports = BTreeMap<String, Vec<SiteStatus>>;
 
-/// The shortest time between two requests for the [`Reports`]. QUIC sends its keep-alive as often on an idle connection.
+/// The shortest time between two requests for the [`SiteReports`]. QUIC sends its keep-alive as often on an idle connection.
 pub const ASK_EVERY: Duration = Duration::from_secs(2);
 
 /// With more sites than this, a member asks less often.
 const FEW_SITES: usize = 5;
 
-/// How long a member uses the [`Reports`] of this many sites before it asks again. Each site's report lists all sites,
+/// How long a member uses the [`SiteReports`] of this many sites before it asks again. Each site's report lists all sites,
 /// so the time grows with the square of their number, which keeps the traffic constant.
 pub fn report_lifetime(sites: usize) -> Duration {
     ASK_EVERY * (sites.pow(2) / FEW_SITES.pow(2)).max(1) as u32
@@ -79,7 +79,7 @@ impl SiteReach<'_> {
     pub fn sites<'a>(
         &'a self,
         configured: impl IntoIterator<Item = &'a str>,
-        reports: &'a Reports,
+        reports: &'a SiteReports,
     ) -> Vec<SiteStatus> {
         let mut names: BTreeSet<&str> = configured.into_iter().collect();
         names.extend(self.members.iter().map(|member| &*member.site));
@@ -162,7 +162,7 @@ impl SiteReach<'_> {
     }
 
     /// Counts a site's members, and says whether this member reaches the site directly.
-    fn site(&self, name: &str, reports: &Reports) -> SiteStatus {
+    fn site(&self, name: &str, reports: &SiteReports) -> SiteStatus {
         let all = || self.members.iter().filter(|member| member.site == name);
         let count = |liveness| all().filter(|member| member.liveness == liveness).count() as u32;
         let is_own = name == self.own_site;

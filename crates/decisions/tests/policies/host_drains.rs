@@ -152,7 +152,7 @@ fn drain_in_the_services_of_two_sites_is_one_sentence() {
     });
     let mut exchange = OverrideExchange::new(cluster.now, Overrides::default());
     exchange.set_services(services.iter().map(|service| (service.key(), service.name.clone())));
-    let actions = Actions { services: &services, exchange: &exchange, ..cluster.actions() };
+    let actions = ActionContext { services: &services, exchange: &exchange, ..cluster.actions() };
     let order = Order { service: Some("web".to_owned()), ..first_backend() };
     let (requests, done) = actions.prepare_drain(&order, Vec::new).unwrap();
     assert_eq!(requests.len(), 2);

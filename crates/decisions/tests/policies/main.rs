@@ -10,15 +10,15 @@ use phalanx_config::{BackendSpec, Config, OnRecovery, ServiceSpec};
 use phalanx_control::overrides::{
     Cause, OverrideExchange, OverrideRequest, OverrideValue, Overrides, Subject,
 };
-use phalanx_decisions::actions::Actions;
+use phalanx_decisions::actions::ActionContext;
 use phalanx_decisions::backends::{Health, HealthTable};
-use phalanx_decisions::handshakes::cluster_evidence::{Reports, judge_services};
+use phalanx_decisions::handshakes::cluster_evidence::{ClusterEvidence, judge_services};
 use phalanx_decisions::handshakes::unserved_clients::UnservedClients;
 use phalanx_decisions::handshakes::{Evidence, Failure, Ledger, Tally, ejection};
 use phalanx_decisions::member::gossiped_weight::{WeightInputs, gossiped_weight};
 use phalanx_decisions::member::leave;
 use phalanx_decisions::member::lost_members::{Forgotten, LostMembers};
-use phalanx_decisions::problems::status_problems::{FailedBackend, Snapshot, conditions, excuse};
+use phalanx_decisions::problems::status_problems::{FailedBackend, StatusSnapshot, conditions, excuse};
 use phalanx_decisions::sites::site_return::{SiteReturn, WAIT_LIMIT};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{MemberId, Method};
@@ -114,8 +114,8 @@ impl Cluster {
         &self.effective.services[0]
     }
 
-    fn actions(&self) -> Actions<'_> {
-        Actions {
+    fn actions(&self) -> ActionContext<'_> {
+        ActionContext {
             local: LOCAL,
             view: &self.view,
             cluster: Arc::new((&self.view).into()),
@@ -131,8 +131,8 @@ impl Cluster {
         }
     }
 
-    fn snapshot(&self) -> Snapshot<'_> {
-        Snapshot {
+    fn snapshot(&self) -> StatusSnapshot<'_> {
+        StatusSnapshot {
             wall_clock: SystemTime::UNIX_EPOCH,
             services: &self.effective.services,
             overrides: self.exchange.overrides(),
@@ -175,7 +175,7 @@ fn assert_refused_unless_forced<T>(case: &str, reason: &str, act: impl Fn(bool) 
 fn setting_that_waits_for_a_restart_is_a_problem() {
     let cluster = Cluster::new("...", ".");
     assert!(conditions(cluster.now, cluster.snapshot()).is_empty());
-    let snapshot = Snapshot { needs_restart: vec!["admin.listen".to_owned()], ..cluster.snapshot() };
+    let snapshot = StatusSnapshot { needs_restart: vec!["admin.listen".to_owned()], ..cluster.snapshot() };
     let [found] = &conditions(cluster.now, snapshot)[..] else { panic!("one condition") };
     assert!(found.code == Code::RestartRequired && found.detail.ends_with("admin.listen"), "{found:?}");
 }
@@ -298,7 +298,7 @@ fn handshakes_are_judged_by_all_members_and_eject_only_if_all_have_replied() {
         let cluster = Cluster::new(backends, "..");
         let [own, peer] = [own, peer].map(|counts| evidence(cluster.service(), counts));
         let judge = |refused| {
-            let reports = Reports {
+            let reports = ClusterEvidence {
                 local: LOCAL,
                 own: own.clone(),
                 refused,
@@ -358,7 +358,7 @@ fn handshakes_are_critical_only_if_clients_have_failed_for_eight_seconds() {
                 unserved.update(now, [((service.key(), backend(at)), Duration::ZERO)], |_| true);
             }
         }
-        let reports = Reports {
+        let reports = ClusterEvidence {
             local: LOCAL,
             own: evidence(service, counts),
             refused: [service.key()].into(),
@@ -429,7 +429,7 @@ fn backend_that_ignores_three_syns_is_named_unless_all_do() {
         silent.update(cluster.now, backends.zip(counts), |_| true);
         silent.update(cluster.now + Duration::from_secs(seconds), [], |_| true);
         let silent = silent.backends().collect();
-        let reports = Reports {
+        let reports = ClusterEvidence {
             local: LOCAL,
             own: vec![],
             refused: [].into(),
@@ -591,7 +591,7 @@ fn routes_return_after_a_site_drain_once_all_members_use_the_new_weight() {
 }
 
 /// Returns the codes and details of the problems of a snapshot that has lasted for `seconds`.
-fn listed(now: Instant, snapshot: Snapshot<'_>, seconds: u32) -> Vec<(String, String)> {
+fn listed(now: Instant, snapshot: StatusSnapshot<'_>, seconds: u32) -> Vec<(String, String)> {
     let problems = Problems::default();
     problems.reporter().report(now, conditions(now, snapshot));
     problems.handle_timeout(now + SECOND * seconds);
@@ -610,7 +610,7 @@ fn service_without_backends_is_a_problem_at_once_only_after_its_own_drain() {
         let cluster = Cluster::with(backends, ".", |service| {
             service.backends.iter_mut().for_each(|one| one.weight = weight)
         });
-        let found = listed(cluster.now, Snapshot { defers, ..cluster.snapshot() }, seconds);
+        let found = listed(cluster.now, StatusSnapshot { defers, ..cluster.snapshot() }, seconds);
         assert_eq!(found.len(), expected, "{backends} after {seconds} s: {found:?}");
         assert!(found.iter().all(|(code, _)| code == Code::ServiceHasNoBackend.name()));
     }
@@ -626,8 +626,11 @@ fn certificate_is_a_problem_for_its_last_14_days_and_a_failed_backend_unless_it_
     ] {
         let failed = [FailedBackend { is_drained, ..failed(&cluster, "web") }];
         let certificate_expiry = Some(SystemTime::UNIX_EPOCH + SECOND * days * 24 * 3600);
-        let found =
-            listed(cluster.now, Snapshot { certificate_expiry, failed: &failed, ..cluster.snapshot() }, 0);
+        let found = listed(
+            cluster.now,
+            StatusSnapshot { certificate_expiry, failed: &failed, ..cluster.snapshot() },
+            0,
+        );
         let codes: BTreeSet<&str> = found.iter().map(|(code, _)| code.as_str()).collect();
         assert_eq!(codes, expected.iter().map(|code| code.name()).collect());
     }
@@ -645,7 +648,7 @@ fn dead_host_of_many_services_is_one_problem_with_a_count() {
         let failed: Vec<_> = (0..count).map(|number| failed(&cluster, &format!("app{number}"))).collect();
         let found = listed(
             cluster.now,
-            Snapshot { services: &services, failed: &failed, ..cluster.snapshot() },
+            StatusSnapshot { services: &services, failed: &failed, ..cluster.snapshot() },
             seconds,
         );
         assert!(
@@ -669,8 +672,10 @@ fn end_of_a_problem_has_an_excuse_while_its_backends_still_fail() {
         (5, 5, true, Some(("host 10.0.2.21 still fails", "it is drained"))),
         (5, 1, true, None),
     ] {
-        let ended =
-            conditions(cluster.now, Snapshot { failed: &services(before, false), ..cluster.snapshot() });
+        let ended = conditions(
+            cluster.now,
+            StatusSnapshot { failed: &services(before, false), ..cluster.snapshot() },
+        );
         let text = excuse(&services(after, is_drained), &ended[0]);
         assert_eq!(text.is_some(), expected.is_some(), "{before} {after}: {text:?}");
         if let Some((text, (start, end))) = text.zip(expected) {

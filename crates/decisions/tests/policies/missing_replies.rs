@@ -1,7 +1,7 @@
 use super::*;
 use phalanx_config::{DnsQuery, Exchange, HealthKind, Protocol, RecordType};
 use phalanx_decisions::backends::missing_replies::ReplyWatch;
-use phalanx_forwarder::{Route, Totals, Traffic};
+use phalanx_forwarder::{Totals, Traffic, TrafficKey};
 
 const PACKET: Traffic = Traffic { packets: 1, bytes: 60, connections: 0 };
 const UNANSWERED: &str = " ??????????";
@@ -31,7 +31,7 @@ fn is_reported(cluster: &Cluster, seconds: &str) -> bool {
     let service = cluster.service();
     let key = service.key();
     let backend = service.backend_id(&service.backends[0]);
-    let route = Route { address: key.address, port: key.port, protocol: key.protocol, backend };
+    let route = TrafficKey { address: key.address, port: key.port, protocol: key.protocol, backend };
     let mut own = ReplyWatch::default();
     let mut own_totals = Totals::default();
     let mut peer = ReplyWatch::default();

@@ -1,7 +1,7 @@
 use super::site_reach::backends_at_two_sites;
 use super::*;
 use phalanx_admin::{BackendCondition, ChangeLevel, Event, EventKind};
-use phalanx_decisions::sites::service_health::{Clients, SiteState, judge_clients};
+use phalanx_decisions::sites::service_health::{ClientHealth, SiteState, judge_clients};
 use phalanx_decisions::sites::site_events::{mark_explained, outages};
 use phalanx_status::history::event;
 
@@ -39,7 +39,7 @@ fn site_serves_while_a_regular_backend_of_its_own_is_healthy_and_undrained() {
 
 #[test]
 fn clients_of_a_site_fail_only_if_none_of_its_backends_serves_them() {
-    use Clients::{Failing, FailingIfPrefixIsSilent, NotFailing};
+    use ClientHealth::{Failing, FailingIfPrefixIsSilent, NotFailing};
     const WORKS: (u64, usize) = (10, 0);
     const FAILS: (u64, usize) = (0, 10);
     const IDLE: (u64, usize) = (0, 0);

@@ -1,6 +1,8 @@
 use super::*;
 use phalanx_config::OwnerSite;
-use phalanx_decisions::sites::site_reach::{Reports, SiteMember, SiteReach, mark_explained, report_lifetime};
+use phalanx_decisions::sites::site_reach::{
+    SiteMember, SiteReach, SiteReports, mark_explained, report_lifetime,
+};
 use phalanx_decisions::sites::used_paths::carries_clients;
 use phalanx_status::{Severity, condition};
 
@@ -28,8 +30,11 @@ fn reach(members: &str) -> SiteReach<'_> {
     }
 }
 
-fn reports(peers: &[&str]) -> Reports {
-    peers.iter().map(|members| (members[..1].to_owned(), reach(members).sites([], &Reports::new()))).collect()
+fn reports(peers: &[&str]) -> SiteReports {
+    peers
+        .iter()
+        .map(|members| (members[..1].to_owned(), reach(members).sites([], &SiteReports::new())))
+        .collect()
 }
 
 #[test]
@@ -61,7 +66,7 @@ fn site_is_reachable_only_by_a_direct_path() {
 #[test]
 fn unreachable_site_explains_only_the_silence_of_its_own_members() {
     let reach = reach("a. bx cx c.");
-    let mut found = reach.conditions(&reach.sites(["spare"], &Reports::new()), OwnerSite::Entry, &[]);
+    let mut found = reach.conditions(&reach.sites(["spare"], &SiteReports::new()), OwnerSite::Entry, &[]);
     for (code, id) in [(Code::MemberDown, 2), (Code::MemberDown, 3), (Code::PeerIncompatible, 2)] {
         found.push(condition!((code, phalanx_status::Subject::member(id)), Severity::Warning, "", ""));
     }
@@ -78,7 +83,7 @@ fn drain_of_an_unreachable_site_needs_force() {
     let cluster = Cluster::new(".", ".");
     let drain = |site: &str, force| {
         let order = Order { site: Some(site.to_owned()), force, ..Order::default() };
-        Actions { unreachable_sites: vec!["b".to_owned()], ..cluster.actions() }
+        ActionContext { unreachable_sites: vec!["b".to_owned()], ..cluster.actions() }
             .prepare_drain(&order, Vec::new)
     };
     assert!(format!("{:?}", drain("b", false).unwrap_err()).contains("site b is unreachable"));
@@ -132,7 +137,7 @@ fn site_that_a_started_member_has_not_met_is_unreachable() {
         [(&["a", "b"][..], Some(false), "have met none"), (&[], None, "advertises VIP")]
     {
         let reach = SiteReach { unmet: unmet.iter().copied().collect(), ..reach("a.") };
-        let sites = reach.sites(["b"], &Reports::new());
+        let sites = reach.sites(["b"], &SiteReports::new());
         assert_eq!([sites[0].reachable, sites[1].reachable], [Some(true), reachable]);
         let found = reach.conditions(&sites, OwnerSite::Local, &cluster.effective.services);
         assert!(matches!(&found[..], [only] if only.detail.contains(words)), "{found:?}");
@@ -144,7 +149,7 @@ fn vip_without_members_is_no_problem_while_all_its_sites_are_drained() {
     let cluster = backends_at_two_sites("...", &["b", "c"]);
     for (drained, problems) in [(&["a", "b"][..], 1), (&["b", "c"], 0)] {
         let reach = SiteReach { drained: drained.iter().copied().collect(), ..reach("a.") };
-        let sites = reach.sites([], &Reports::new());
+        let sites = reach.sites([], &SiteReports::new());
         let found = reach.conditions(&sites, OwnerSite::Local, &cluster.effective.services);
         assert_eq!(found.len(), problems, "{drained:?}: {found:?}");
     }
@@ -159,7 +164,7 @@ fn unreachable_site_explains_the_failed_checks_of_its_backends() {
         (phalanx_status::Subject::backend(name, backend(2)), Some("b")),
         (phalanx_status::Subject::host(backend(2).address), Some("b")),
     ] {
-        let mut found = reach.conditions(&reach.sites([], &Reports::new()), OwnerSite::Local, &[]);
+        let mut found = reach.conditions(&reach.sites([], &SiteReports::new()), OwnerSite::Local, &[]);
         found.push(condition!((Code::BackendUnhealthy, subject), Severity::Warning, "", "").at_once());
         let problems = Problems::default();
         problems.reporter().report(test_epoch(), found);
@@ -180,7 +185,7 @@ fn drain_warns_if_a_site_begins_to_use_remote_backends() {
     ] {
         let cluster = backends_at_two_sites(backends, &[sites]);
         let order = Order { backend: Some(backend(0).to_string()), ..Order::default() };
-        let actions = Actions { has_local_sites: true, ..cluster.actions() };
+        let actions = ActionContext { has_local_sites: true, ..cluster.actions() };
         let (_, done) = actions.prepare_drain(&order, Vec::new).unwrap();
         assert_eq!(done.warnings.concat().contains("cross the WAN"), warns, "{backends} at {sites}");
     }
@@ -203,7 +208,7 @@ fn dead_site_is_critical_if_it_has_clients_that_no_other_site_takes() {
             service.sites = sites.iter().map(|site| (*site).to_owned()).collect()
         });
         let found = reach.conditions(
-            &reach.sites([], &Reports::new()),
+            &reach.sites([], &SiteReports::new()),
             OwnerSite::Local,
             &cluster.effective.services,
         );
@@ -217,7 +222,7 @@ fn absence_of_a_retired_site_is_no_problem() {
     for members in ["a.", "a. b?"] {
         let problems = |retired: &[&'static str]| {
             let reach = SiteReach { retired: retired.iter().copied().collect(), ..reach(members) };
-            let sites = reach.sites(["b"], &Reports::new());
+            let sites = reach.sites(["b"], &SiteReports::new());
             reach.conditions(&sites, OwnerSite::Local, &cluster.effective.services).len()
         };
         assert_eq!([problems(&[]), problems(&["b"])], [1, 0], "{members}");

@@ -13,7 +13,7 @@ use phalanx_flow::{BackendIndex, FlowEvent, FlowEventKind, FlowKey};
 
 use super::{Batch, CompiledPlan, Engine, lock};
 use crate::ServiceKey;
-use crate::traffic::{Route, Totals, Traffic};
+use crate::traffic::{Totals, Traffic, TrafficKey};
 
 /// Usually more than the number of forwarding threads.
 const SHARDS: usize = 16;
@@ -51,7 +51,7 @@ fn add(totals: &mut Totals, plan: &CompiledPlan, service: u32, backend: BackendI
     if backend == REPLIES {
         totals.add_replies(service.key(), traffic);
     } else if let Some(backend) = plan.backend(backend) {
-        let route = Route {
+        let route = TrafficKey {
             address: service.address,
             port: service.port,
             protocol: service.protocol,
@@ -125,7 +125,7 @@ impl Engine {
         for FlowEvent { record, .. } in choices {
             if let Some(service) = plan.service_of(&record.key) {
                 let ServiceKey { address, port, protocol } = service.key();
-                totals.add_choices(Route { address, port, protocol, backend: record.backend }, 1);
+                totals.add_choices(TrafficKey { address, port, protocol, backend: record.backend }, 1);
             }
         }
     }

@@ -13,8 +13,8 @@ use phalanx_config::{Config, ForwarderKind};
 use phalanx_forwarder::firewall::{MAX_INTERFACES, Marks};
 use phalanx_forwarder::{Forwarder, ServiceSettings};
 use phalanx_linux::{
-    Address, DetourRules, Entrance, Family, HiddenRoutes, InputDetour, KERNEL, LOCAL_TABLE, LOOPBACK, Link,
-    Netlink, NextHop, Ports, Route, RouteKind, Tun, bond_port_macs,
+    Address, AddressPorts, DetourRules, Entrance, Family, HiddenRoutes, InputDetour, KERNEL, LOCAL_TABLE,
+    LOOPBACK, Link, Netlink, NextHop, Route, RouteKind, Tun, bond_port_macs,
 };
 
 use super::OWN_TABLES;
@@ -44,9 +44,9 @@ const HIDDEN: HiddenRoutes =
 #[derive(Debug, Default)]
 pub(super) struct Needs {
     /// The ports of the services that the firewall applies to.
-    pub(super) asked: Vec<Ports>,
+    pub(super) asked: Vec<AddressPorts>,
     /// The ports of the other services on the same VIPs.
-    exempt: Vec<Ports>,
+    exempt: Vec<AddressPorts>,
     /// Further addresses that need a route, for a probe.
     pub(super) probed: BTreeSet<IpAddr>,
     /// See [`super::Firewall::set_balanced`].
@@ -60,7 +60,7 @@ impl Needs {
         self.asked.clear();
         self.exempt.clear();
         for service in services {
-            let ports = Ports {
+            let ports = AddressPorts {
                 address: service.address,
                 protocol: service.protocol,
                 range: service.port..=service.last_port,

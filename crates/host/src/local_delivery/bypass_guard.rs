@@ -9,7 +9,7 @@
 //! a container publishes on this host. On a bridge, the table therefore also exempts the same frames from connection tracking.
 
 use phalanx_config::Config;
-use phalanx_linux::{Link, Mac, Netlink, Ports, SenderFilter, SenderRules};
+use phalanx_linux::{AddressPorts, Link, Mac, Netlink, SenderFilter, SenderRules};
 
 /// The most drop rules. The kernel tries each one for every packet that the host receives from a sender that is no member.
 const MAX_RULES: usize = 128;
@@ -32,7 +32,7 @@ impl BypassGuard {
     }
 
     /// Guards `ports`. `members` must have every MAC address whose frames the forwarder passes to the host.
-    pub(crate) fn update(&mut self, netlink: &mut Netlink, ports: &[Ports], members: &[[u8; 6]]) {
+    pub(crate) fn update(&mut self, netlink: &mut Netlink, ports: &[AddressPorts], members: &[[u8; 6]]) {
         let is_needed = !ports.is_empty() && !members.is_empty();
         let rules = is_needed.then(|| {
             let links: Vec<Link> =

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use phalanx_control::Destinations;
-use phalanx_linux::{Address, Hop, Lookup, Netlink};
+use phalanx_linux::{Address, Lookup, Netlink, ResolvedRoute};
 
 /// Keeps the value of [`phalanx_forwarder::NextHops::client_subnets`].
 pub(super) struct ClientSubnets {
@@ -30,7 +30,7 @@ impl ClientSubnets {
         let backends = destinations.backends.iter().filter_map(|destination| destination.backend);
         let backends: BTreeSet<IpAddr> =
             backends.filter(|id| id.uses(phalanx_flow::Method::Nat)).map(|id| id.ip()).collect();
-        let hops: Vec<Hop> = backends
+        let hops: Vec<ResolvedRoute> = backends
             .into_iter()
             .filter_map(|backend| self.netlink.lookup(&Lookup::to(backend)).ok())
             .collect();
@@ -45,7 +45,7 @@ impl ClientSubnets {
 }
 
 /// The subnets of the `own` addresses that none of the routes to backends uses, as its interface or for its source.
-fn client_subnets(own: &[Address], to_backends: &[Hop]) -> Vec<IpNet> {
+fn client_subnets(own: &[Address], to_backends: &[ResolvedRoute]) -> Vec<IpNet> {
     let subnet = |own: &Address| IpNet::new(own.address, own.prefix).ok().map(|subnet| subnet.trunc());
     let is_used = |own: &&Address| {
         to_backends.iter().any(|hop| hop.index == own.index || hop.source == Some(own.address))
@@ -76,7 +76,7 @@ mod tests {
             Address { index, address: net.addr(), prefix: net.prefix_len() }
         });
         let subnets = |index, source: &str| {
-            let hop = Hop {
+            let hop = ResolvedRoute {
                 index,
                 gateway: None,
                 source: source.parse().ok(),

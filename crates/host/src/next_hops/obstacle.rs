@@ -86,7 +86,7 @@ impl fmt::Display for Obstacle {
 
 /// Whether a destination of forwarded packets is a member or a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Role {
+pub enum DestinationKind {
     /// The destination is another member.
     Member,
     /// The destination is a backend of a service.
@@ -99,7 +99,7 @@ pub enum Role {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Unreachable {
     /// Whether the destination is a member or a backend.
-    pub role: Role,
+    pub role: DestinationKind,
     /// The reason why the member or backend is unreachable.
     pub why: Obstacle,
     /// The address of the unreachable member or backend.
@@ -110,32 +110,32 @@ pub struct Unreachable {
 ///
 /// The member is not ready if `reachable`, the number of reachable backends, is zero because of a local fault.
 pub(super) fn conditions(unreachable: &BTreeSet<Unreachable>, reachable: usize) -> Vec<Condition> {
-    let mut by_obstacle: BTreeMap<(Role, &Obstacle), Vec<IpAddr>> = BTreeMap::new();
+    let mut by_obstacle: BTreeMap<(DestinationKind, &Obstacle), Vec<IpAddr>> = BTreeMap::new();
     for one in unreachable.iter().filter(|one| one.why != Obstacle::Resolving) {
         by_obstacle.entry((one.role, &one.why)).or_default().push(one.address);
     }
     let mut conditions = Vec::new();
     for ((role, why), addresses) in &by_obstacle {
         let summary = match role {
-            Role::Member => "no working next hop to member",
-            Role::Backend => "no working next hop to backend",
-            Role::Previous => "no working next hop to previous load balancer",
+            DestinationKind::Member => "no working next hop to member",
+            DestinationKind::Backend => "no working next hop to backend",
+            DestinationKind::Previous => "no working next hop to previous load balancer",
         };
-        let advice = if *role == Role::Previous {
+        let advice = if *role == DestinationKind::Previous {
             "; if it is retired, remove `previous` from its services"
         } else {
             ""
         };
         let detail = format!("{} cannot be reached: {why}{advice}", names(*role, addresses));
         let lack = condition!(Code::NoNextHop, Severity::Warning, summary, detail, count = addresses.len(), reason = %why);
-        let is_unsteady = *role == Role::Member && **why == Obstacle::NoRoute;
+        let is_unsteady = *role == DestinationKind::Member && **why == Obstacle::NoRoute;
         conditions.push(if is_unsteady {
             lack.with_changing_figures().clear_after(VIEW_CYCLE)
         } else {
             lack
         });
     }
-    let ours = unreachable.iter().find(|one| one.role == Role::Backend && one.why.is_ours());
+    let ours = unreachable.iter().find(|one| one.role == DestinationKind::Backend && one.why.is_ours());
     if let Some(first) = ours
         && reachable == 0
     {
@@ -145,14 +145,14 @@ pub(super) fn conditions(unreachable: &BTreeSet<Unreachable>, reachable: usize) 
     conditions
 }
 
-fn names(role: Role, addresses: &[IpAddr]) -> String {
+fn names(role: DestinationKind, addresses: &[IpAddr]) -> String {
     let noun = match (role, addresses.len()) {
-        (Role::Member, 1) => "member",
-        (Role::Member, _) => "members",
-        (Role::Backend, 1) => "backend",
-        (Role::Backend, _) => "backends",
-        (Role::Previous, 1) => "previous load balancer",
-        (Role::Previous, _) => "previous load balancers",
+        (DestinationKind::Member, 1) => "member",
+        (DestinationKind::Member, _) => "members",
+        (DestinationKind::Backend, 1) => "backend",
+        (DestinationKind::Backend, _) => "backends",
+        (DestinationKind::Previous, 1) => "previous load balancer",
+        (DestinationKind::Previous, _) => "previous load balancers",
     };
     let named: Vec<String> = addresses.iter().take(MAX_LISTED).map(IpAddr::to_string).collect();
     let more = match addresses.len() - named.len() {
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     fn backend(last: u8, why: Obstacle) -> Unreachable {
-        Unreachable { role: Role::Backend, why, address: IpAddr::from([10, 0, 0, last]) }
+        Unreachable { role: DestinationKind::Backend, why, address: IpAddr::from([10, 0, 0, last]) }
     }
 
     fn reported(unreachable: &[Unreachable], reachable: usize) -> (Vec<String>, Vec<String>) {
@@ -196,7 +196,7 @@ mod tests {
     #[test]
     fn unreachable_previous_load_balancer_is_only_a_warning() {
         let (not_ready, warnings) =
-            reported(&[Unreachable { role: Role::Previous, ..backend(1, Obstacle::NoRoute) }], 0);
+            reported(&[Unreachable { role: DestinationKind::Previous, ..backend(1, Obstacle::NoRoute) }], 0);
         assert_eq!(not_ready, [""; 0]);
         assert!(warnings[0].starts_with("previous load balancer 10.0.0.1 cannot be reached"), "{warnings:?}");
     }

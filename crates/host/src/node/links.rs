@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use phalanx_config::{Config, source_address};
-use phalanx_linux::{Hop, Lookup, Netlink, RouteKind};
+use phalanx_linux::{Lookup, Netlink, ResolvedRoute, RouteKind};
 
 use crate::local_delivery::loosen_reverse_path;
 
@@ -49,6 +49,6 @@ pub fn accept_forwarded_clients(netlink: &mut Netlink, config: &Config) -> phala
     Ok(())
 }
 
-fn route(netlink: &mut Netlink, address: IpAddr) -> Option<Hop> {
+fn route(netlink: &mut Netlink, address: IpAddr) -> Option<ResolvedRoute> {
     netlink.lookup(&Lookup::to(address)).ok().filter(|hop| hop.kind == RouteKind::Unicast)
 }

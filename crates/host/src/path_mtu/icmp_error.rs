@@ -29,7 +29,7 @@ const FIRST_SOURCE_PORT: u16 = 0xc000;
 
 /// The payload that follows the outer IP header of a quoted packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Payload {
+pub enum QuotedPayload {
     /// The tunnel carried an IP packet (method `ipip`).
     Packet,
     /// The packet was UDP to this port: a GUE tunnel, or a hand-off between members.
@@ -44,7 +44,7 @@ pub struct TooBig {
     /// The destination address of the packet that the ICMP error quotes.
     pub destination: IpAddr,
     /// The payload type of the packet that the ICMP error quotes.
-    pub carried: Payload,
+    pub carried: QuotedPayload,
     /// The path MTU that the ICMP error reports, in bytes.
     pub mtu: u16,
 }
@@ -94,11 +94,11 @@ impl TooBig {
         };
         let payload = quote.ip_payload()?;
         let carried = match payload.ip_number {
-            IpNumber::IPV4 | IpNumber::IPV6 => Payload::Packet,
+            IpNumber::IPV4 | IpNumber::IPV6 => QuotedPayload::Packet,
             IpNumber::UDP => {
                 let [s0, s1, d0, d1] = *payload.payload.first_chunk::<4>()?;
                 (u16::from_be_bytes([s0, s1]) >= FIRST_SOURCE_PORT).then_some(())?;
-                Payload::Udp(u16::from_be_bytes([d0, d1]))
+                QuotedPayload::Udp(u16::from_be_bytes([d0, d1]))
             }
             _ => return None,
         };
@@ -110,7 +110,7 @@ impl TooBig {
     /// receive hand-offs on `handoff_port`. A destination's own source address takes precedence over `local`.
     pub fn matches_sent_packet(&self, local: IpAddr, handoff_port: u16, destinations: &Destinations) -> bool {
         let carried = |to: &Destination| match to.backend {
-            None => Some(Payload::Udp(handoff_port)),
+            None => Some(QuotedPayload::Udp(handoff_port)),
             Some(backend) => payload_to(&backend),
         };
         let mut all = destinations.members.iter().chain(&destinations.backends);
@@ -123,11 +123,11 @@ impl TooBig {
 
 /// Returns the payload type of packets to a backend. Returns `None` without a tunnel, where a router's
 /// report reaches the client.
-fn payload_to(backend: &BackendId) -> Option<Payload> {
+fn payload_to(backend: &BackendId) -> Option<QuotedPayload> {
     match Method::from_u8(backend.method)? {
         Method::L2 | Method::Nat | Method::Snat => None,
-        Method::IpIp => Some(Payload::Packet),
-        Method::Gue => Some(Payload::Udp(u16::from_be_bytes(backend.port))),
+        Method::IpIp => Some(QuotedPayload::Packet),
+        Method::Gue => Some(QuotedPayload::Udp(u16::from_be_bytes(backend.port))),
     }
 }
 

@@ -7,7 +7,7 @@ use super::Obstacle;
 use super::keywords::{self, PAYLOAD, PROXY_PROTOCOL, TUNING, is_among};
 use super::sections::Line;
 use super::values::{self, Host};
-use crate::ipvs::Ports;
+use crate::ipvs::IpvsPorts;
 use crate::notes::Notes;
 
 /// The options that only tune the socket, without and with a value.
@@ -24,7 +24,7 @@ const TLS_SETTINGS: &str = "alpn ca-file ca-ignore-err ca-sign-file ca-sign-pass
 pub(super) struct Bind<'a> {
     pub(super) line: &'a Line,
     /// The host and its ports, or why they are of no use.
-    pub(super) endpoint: Result<(Host, Ports), Obstacle>,
+    pub(super) endpoint: Result<(Host, IpvsPorts), Obstacle>,
     /// Without this option, Linux gives `::` the IPv4 clients too.
     pub(super) is_v6_only: bool,
     /// The value of `mss`. A negative one is relative to the client's.
@@ -89,10 +89,10 @@ pub(super) fn mss(written: i32, vip: IpAddr, line: &Line, notes: &mut Notes) -> 
     values::limited(mss, RANGE, "mss", &line.location, notes)
 }
 
-fn endpoint(text: &str, line: &Line) -> Result<(Host, Ports), Obstacle> {
+fn endpoint(text: &str, line: &Line) -> Result<(Host, IpvsPorts), Obstacle> {
     let (host, ports) = values::endpoint(text).map_err(|why| line.obstacle(why))?;
     let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
     let first = values::port(first, line)?;
     let last = values::port(last, line)?;
-    Ok((host, if first == last { Ports::One(first) } else { Ports::Range(first, last) }))
+    Ok((host, if first == last { IpvsPorts::One(first) } else { IpvsPorts::Range(first, last) }))
 }

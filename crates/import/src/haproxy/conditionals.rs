@@ -4,7 +4,7 @@ use phalanx_config::shown;
 
 use super::variables::Variables;
 use super::words::Words;
-use crate::notes::{Location, Notes, Refusal};
+use crate::notes::{ImportError, Location, Notes};
 
 /// The deepest nesting of blocks or parentheses: HAProxy's `MAXNESTEDCONDS`.
 const MAX_DEPTH: usize = 100;
@@ -46,7 +46,7 @@ impl Blocks {
         location: &Location,
         variables: &Variables,
         notes: &mut Notes,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ImportError> {
         let words = &line.words;
         let mut evaluate = |unset: &mut Option<String>| {
             if let Some(name) = line.unset.as_ref().or(line.defaulted.as_ref()) {
@@ -94,7 +94,7 @@ impl Blocks {
         Ok(())
     }
 
-    pub(super) fn finish(self) -> Result<(), Refusal> {
+    pub(super) fn finish(self) -> Result<(), ImportError> {
         self.0.last().map_or(Ok(()), |block| Err(block.location.refuse(".if has no .endif")))
     }
 }
@@ -177,7 +177,7 @@ impl Condition<'_> {
 }
 
 /// Refuses a line that may restrict clients, and that depends on a variable which HAProxy may have.
-pub(super) fn refuse_unset(location: &Location, name: &str) -> Refusal {
+pub(super) fn refuse_unset(location: &Location, name: &str) -> ImportError {
     let name = shown(name);
     location.refuse(format!(
         "this line may decide which clients are admitted, and depends on the variable {name}, which is not set: give it \

@@ -18,9 +18,9 @@ use super::rules::Rules;
 use super::sections::Kind;
 use super::{Obstacle, bind, route};
 use crate::files::Files;
-use crate::ipvs::Ports;
+use crate::ipvs::IpvsPorts;
 use crate::limits::{self, MAX_CHECK_BYTES, MAX_ENTRIES, MAX_RULE_STEPS};
-use crate::notes::{Location, Notes, Refusal};
+use crate::notes::{ImportError, Location, Notes};
 use crate::{SecretFile, definition};
 
 pub(super) struct Service {
@@ -39,7 +39,7 @@ pub(super) struct Service {
 pub(super) struct Converted {
     pub(super) services: Vec<Service>,
     /// The VIPs and ports that still need HAProxy.
-    pub(super) remaining: Vec<(IpAddr, Ports)>,
+    pub(super) remaining: Vec<(IpAddr, IpvsPorts)>,
     /// The number of services that are left out.
     pub(super) left_out: usize,
     /// The requests that may have a password, by the value of `send_file`.
@@ -54,7 +54,7 @@ pub(super) fn services(
     files: &dyn Files,
     resolver: Resolver,
     notes: &mut Notes,
-) -> Result<Converted, Refusal> {
+) -> Result<Converted, ImportError> {
     let mut listeners = listeners::find(proxies, vips, &resolver)?;
     let mut converter = Converter {
         proxies,
@@ -86,7 +86,7 @@ pub(super) fn services(
             converter.notes.left_out(&section.location, section.label(), "no imported frontend uses it");
         }
     }
-    let is_imported = |&(address, ports): &(IpAddr, Ports)| {
+    let is_imported = |&(address, ports): &(IpAddr, IpvsPorts)| {
         ports.single().is_some_and(|port| converter.owners.contains_key(&SocketAddr::new(address, port)))
     };
     converter.out.remaining.retain(|socket| !is_imported(socket));
@@ -133,7 +133,7 @@ impl Converter<'_> {
         &mut self,
         index: usize,
         Listeners { usable, unusable }: Listeners<'_>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ImportError> {
         let (section, proxy) = self.proxies.get(index);
         let label = section.label();
         let mut obstacles = proxy.obstacles.clone();

@@ -9,15 +9,15 @@ use super::proxies::Proxies;
 use super::resolver::Resolver;
 use super::sections::Line;
 use super::values::Host;
-use crate::ipvs::Ports;
+use crate::ipvs::IpvsPorts;
 use crate::limits::{self, MAX_SERVICES};
-use crate::notes::Refusal;
+use crate::notes::ImportError;
 
 /// An address of a frontend. It is unspecified only if the frontend binds to all addresses, and no VIP is known.
 pub(super) struct Listener<'a> {
     pub(super) line: &'a Line,
     pub(super) address: IpAddr,
-    pub(super) ports: Ports,
+    pub(super) ports: IpvsPorts,
     pub(super) is_wildcard: bool,
     /// See [`Bind::mss`].
     pub(super) mss: Option<i32>,
@@ -35,7 +35,7 @@ pub(super) fn find<'a>(
     proxies: &Proxies<'a>,
     vips: &[IpAddr],
     resolver: &Resolver,
-) -> Result<HashMap<usize, Listeners<'a>>, Refusal> {
+) -> Result<HashMap<usize, Listeners<'a>>, ImportError> {
     let mut all: HashMap<usize, Listeners<'a>> = HashMap::new();
     let mut count = 0;
     for (index, _, proxy) in proxies.iter().filter(|(_, _, proxy)| !proxy.is_disabled) {
@@ -56,7 +56,7 @@ pub(super) fn find<'a>(
     }
     // The kernel prefers the socket that is bound to the address itself.
     let specific = all.values().flat_map(|listeners| &listeners.usable).filter(|one| !one.is_wildcard);
-    let specific: HashSet<(IpAddr, Ports)> = specific.map(|one| (one.address, one.ports)).collect();
+    let specific: HashSet<(IpAddr, IpvsPorts)> = specific.map(|one| (one.address, one.ports)).collect();
     for listeners in all.values_mut() {
         listeners.usable.retain(|one| !one.is_wildcard || !specific.contains(&(one.address, one.ports)));
     }

@@ -6,7 +6,7 @@ use super::proxy::Proxy;
 use super::sections::{Kind, Section};
 use super::server::Server;
 use crate::limits::{self, MAX_ENTRIES};
-use crate::notes::Refusal;
+use crate::notes::ImportError;
 
 pub(super) struct Proxies<'a> {
     list: Vec<(&'a Section, Proxy<'a>)>,
@@ -17,7 +17,7 @@ pub(super) struct Proxies<'a> {
 }
 
 impl<'a> Proxies<'a> {
-    pub(super) fn read(sections: &'a [Section], http_as_tcp: bool) -> Result<Self, Refusal> {
+    pub(super) fn read(sections: &'a [Section], http_as_tcp: bool) -> Result<Self, ImportError> {
         let mut proxies = Self { list: Vec::new(), backends: HashMap::new(), servers: HashMap::new() };
         let mut entries = 0;
         for (index, section) in sections.iter().filter(|section| section.kind != Kind::Defaults).enumerate() {

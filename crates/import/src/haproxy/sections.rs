@@ -11,7 +11,7 @@ use super::variables::{self, Variables};
 use super::words::{self, Words};
 use crate::files::MAX_BYTES;
 use crate::limits::{self, MAX_LINE_BYTES, MAX_LINES, MAX_SERVICES, MAX_WORDS};
-use crate::notes::{Location, Notes, Refusal};
+use crate::notes::{ImportError, Location, Notes};
 
 /// The longest name of a proxy. With a suffix, it must be valid as a file's name.
 const MAX_NAME: usize = 200;
@@ -114,7 +114,7 @@ pub(super) fn read(
     files: &[(Location, String)],
     environment: &BTreeMap<String, String>,
     notes: &mut Notes,
-) -> Result<Vec<Section>, Refusal> {
+) -> Result<Vec<Section>, ImportError> {
     let mut reader = Reader::default();
     let mut variables = Variables::new(environment);
     for (file, text) in files {
@@ -153,7 +153,7 @@ pub(super) fn read(
 }
 
 /// Refuses a keyword with a character that HAProxy would refuse too. It may be the header of a section, which would be lost.
-fn refuse_garbled(keyword: &str, location: &Location) -> Result<(), Refusal> {
+fn refuse_garbled(keyword: &str, location: &Location) -> Result<(), ImportError> {
     let control = keyword.chars().find(char::is_ascii_control);
     let control = control.map(|found| format!("a control character (U+{:04X}): remove it", u32::from(found)));
     match control.or_else(|| describe_non_ascii(keyword)) {
@@ -202,12 +202,12 @@ impl Reader {
             && line.words.first().is_some_and(|keyword| is_among(keyword, variables::KEYWORDS))
     }
 
-    fn count_bytes(&mut self, words: &[String], location: &Location) -> Result<(), Refusal> {
+    fn count_bytes(&mut self, words: &[String], location: &Location) -> Result<(), ImportError> {
         self.bytes += words.iter().map(String::len).sum::<usize>();
         limits::check(self.bytes, MAX_BYTES, "bytes", location)
     }
 
-    fn line(&mut self, words: Words, location: Location, notes: &mut Notes) -> Result<(), Refusal> {
+    fn line(&mut self, words: Words, location: Location, notes: &mut Notes) -> Result<(), ImportError> {
         let Words { words, has_variable, has_secret, has_opaque_variable, unset, defaulted } = words;
         let keyword = words[0].as_str();
         refuse_garbled(keyword, &location)?;
@@ -264,7 +264,7 @@ impl Reader {
         keyword: &str,
         location: &Location,
         notes: &mut Notes,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, ImportError> {
         match (keyword, self.place) {
             ("global", _) => {
                 self.place = Place::Global;
@@ -301,7 +301,7 @@ impl Reader {
         }
     }
 
-    fn open(&mut self, kind: Kind, header: Line) -> Result<(), Refusal> {
+    fn open(&mut self, kind: Kind, header: Line) -> Result<(), ImportError> {
         let location = header.location.clone();
         limits::check(self.sections.len(), 2 * MAX_SERVICES, "sections", &location)?;
         let (name, from, address) = match header.words()[1..] {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::conditionals::note_unset;
 use super::words::Words;
-use crate::notes::{Location, Notes, Refusal};
+use crate::notes::{ImportError, Location, Notes};
 
 /// The keywords of `global` that change the environment.
 pub(super) const KEYWORDS: &str = "setenv presetenv unsetenv resetenv";
@@ -50,7 +50,7 @@ impl Variables {
         line: Words,
         location: &Location,
         notes: &mut Notes,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ImportError> {
         let Words { words, has_secret, unset, defaulted, .. } = line;
         match (words[0].as_str(), &words[1..]) {
             ("presetenv", [name, _]) if self.values.contains_key(name) => {}

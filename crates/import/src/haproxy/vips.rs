@@ -8,8 +8,8 @@ use phalanx_config::{Environment, Protocol};
 
 use super::convert::{Converted, Service};
 use crate::files::{self, Files};
-use crate::ipvs::{Director, Ports};
-use crate::notes::{Location, Notes, Refusal};
+use crate::ipvs::{Director, IpvsPorts};
+use crate::notes::{ImportError, Location, Notes};
 use crate::{Options, keepalived};
 
 /// The manual's steps for the servers beside HAProxy.
@@ -21,7 +21,7 @@ pub(super) fn director(
     files: &dyn Files,
     host: &dyn Environment,
     notes: &mut Notes,
-) -> Result<Director, Refusal> {
+) -> Result<Director, ImportError> {
     let Some(path) = &options.keepalived else { return Ok(Director::default()) };
     let file = Location::file(path);
     let bytes = files.read(path).map_err(|error| file.refuse(format!("cannot read the file ({error})")))?;
@@ -103,7 +103,7 @@ pub(super) fn warn_of_other_servers(converted: &Converted, options: &Options) ->
     let vips: HashSet<IpAddr> = served.iter().map(SocketAddr::ip).collect();
     let is_haproxys = |socket: &SocketAddr| {
         let is_left_out =
-            |&(address, ports): &(IpAddr, Ports)| address == socket.ip() && ports.contains(socket.port());
+            |&(address, ports): &(IpAddr, IpvsPorts)| address == socket.ip() && ports.contains(socket.port());
         served.contains(socket) || converted.remaining.iter().any(is_left_out)
     };
     let others = options.listeners.iter().filter(|(socket, protocol)| {
@@ -120,7 +120,7 @@ pub(super) fn warn_of_other_servers(converted: &Converted, options: &Options) ->
 }
 
 /// Refuses the import if a service lacks its VIP, or if there is no source prefix.
-pub(super) fn require_addresses(services: &[Service], options: &Options) -> Result<(), Refusal> {
+pub(super) fn require_addresses(services: &[Service], options: &Options) -> Result<(), ImportError> {
     let without_vip = services.iter().find(|service| service.definition.address.is_unspecified());
     let mut messages = Vec::new();
     if without_vip.is_some() {
@@ -141,7 +141,7 @@ pub(super) fn require_addresses(services: &[Service], options: &Options) -> Resu
     if messages.is_empty() {
         return Ok(());
     }
-    Err(Refusal {
+    Err(ImportError {
         location: without_vip.map(|service| service.location.clone()),
         message: messages.join("; "),
     })

@@ -7,7 +7,7 @@ use super::passwords::Passwords;
 use super::statement::CHECKERS;
 use super::statement::Statement;
 use super::tokenizer::{self, Token};
-use crate::notes::{At, Location, Notes, Refusal};
+use crate::notes::{At, ImportError, Location, Notes};
 
 /// The deepest nesting of blocks. Valid files have four levels.
 const MAX_DEPTH: usize = 16;
@@ -28,7 +28,7 @@ pub(super) fn parse(
     lines: &[At<String>],
     passwords: &mut Passwords,
     notes: &mut Notes,
-) -> Result<Statement, Refusal> {
+) -> Result<Statement, ImportError> {
     let root = Statement::new(Location::file(Path::new("")), Vec::new(), false);
     let mut parser = Parser { current: root, outer: Vec::new(), notes };
     for At { value: line, location } in lines {

@@ -12,7 +12,7 @@ use super::passwords::{self, Passwords};
 use super::tokenizer::{is_space, strip_comment};
 use crate::files::{self, Files, MAX_BYTES, MAX_FILES};
 use crate::limits::{self, MAX_LINE_BYTES, MAX_LINES, MAX_WORDS};
-use crate::notes::{At, Location, Notes, Refusal};
+use crate::notes::{At, ImportError, Location, Notes};
 
 /// The deepest nesting of includes, definitions and loops. Only a definition that contains itself gets there.
 const MAX_DEPTH: usize = 64;
@@ -28,7 +28,7 @@ pub(super) fn expand(
     files: &dyn Files,
     passwords: &mut Passwords,
     notes: &mut Notes,
-) -> Result<Vec<At<String>>, Refusal> {
+) -> Result<Vec<At<String>>, ImportError> {
     let predefined = [("_INSTANCE", config_id), ("_HASH", "#"), ("_BANG", "!")];
     let mut preprocessor = Preprocessor {
         config_id,
@@ -72,7 +72,7 @@ struct Spent {
 }
 
 impl Preprocessor<'_> {
-    fn file(&mut self, text: &str, path: &Path, depth: usize) -> Result<(), Refusal> {
+    fn file(&mut self, text: &str, path: &Path, depth: usize) -> Result<(), ImportError> {
         let file = Location::file(path);
         self.open_files.push(self.files.canonical(path));
         let outer = std::mem::replace(&mut self.directory, path.parent().unwrap_or(path).to_owned());
@@ -91,7 +91,7 @@ impl Preprocessor<'_> {
         Ok(())
     }
 
-    fn line(&mut self, line: &str, location: &Location, depth: usize) -> Result<(), Refusal> {
+    fn line(&mut self, line: &str, location: &Location, depth: usize) -> Result<(), ImportError> {
         let line = line.trim();
         self.spent.lines += 1;
         self.spend(0, location)?;
@@ -135,7 +135,13 @@ impl Preprocessor<'_> {
         Ok(())
     }
 
-    fn repeat(&mut self, header: &str, body: &str, location: &Location, depth: usize) -> Result<(), Refusal> {
+    fn repeat(
+        &mut self,
+        header: &str,
+        body: &str,
+        location: &Location,
+        depth: usize,
+    ) -> Result<(), ImportError> {
         if let Some(header) = self.substitute(header, location)? {
             return self.line(&format!("{header} {body}"), location, depth + 1);
         }
@@ -154,7 +160,7 @@ impl Preprocessor<'_> {
     }
 
     /// Replaces each defined `$NAME` and `${NAME}` once. Returns `None` if there is none.
-    fn substitute(&mut self, line: &str, location: &Location) -> Result<Option<String>, Refusal> {
+    fn substitute(&mut self, line: &str, location: &Location) -> Result<Option<String>, ImportError> {
         let mut parts = line.split('$');
         let (mut out, mut is_changed) = (parts.next().unwrap_or_default().to_owned(), false);
         for part in parts {
@@ -176,7 +182,12 @@ impl Preprocessor<'_> {
         Ok(is_changed.then_some(out))
     }
 
-    fn include(&mut self, include: &Include<'_>, location: &Location, depth: usize) -> Result<(), Refusal> {
+    fn include(
+        &mut self,
+        include: &Include<'_>,
+        location: &Location,
+        depth: usize,
+    ) -> Result<(), ImportError> {
         if crate::ipvs::has_delimited_variable(include.pattern) {
             return Err(location.refuse_template());
         }
@@ -213,7 +224,7 @@ impl Preprocessor<'_> {
         Ok(())
     }
 
-    fn spend(&mut self, bytes: usize, location: &Location) -> Result<(), Refusal> {
+    fn spend(&mut self, bytes: usize, location: &Location) -> Result<(), ImportError> {
         self.spent.bytes += bytes;
         limits::check(self.spent.bytes, MAX_EXPANDED_BYTES, "bytes", location)?;
         limits::check(self.spent.lines, MAX_LINES, "lines", location)?;

@@ -10,7 +10,7 @@ use super::statement::{Scope, Statement};
 use super::{Reader, checks, defaults, frontends, keywords, leading_number, scheduling, unused};
 use crate::ipvs::{Director, Frontend, Method, RealServer, VirtualServer};
 use crate::limits::{self, MAX_SERVICES};
-use crate::notes::{At, Refusal};
+use crate::notes::{At, ImportError};
 
 const METHOD: &[&str] = &["lb_kind", "lvs_method"];
 
@@ -24,7 +24,7 @@ pub(super) fn read_all(
     root: &Statement,
     director: &mut Director,
     reader: &mut Reader<'_>,
-) -> Result<(), Refusal> {
+) -> Result<(), ImportError> {
     let groups = root.children().iter().filter(|child| child.keyword == "virtual_server_group");
     let groups: Groups<'_> =
         groups.filter_map(|group| Some((group.peek(1)?, (group, OnceCell::new())))).collect();

@@ -51,8 +51,8 @@ pub(super) fn usual() -> Options {
     }
 }
 
-pub(super) fn run(text: &str, options: &Options) -> Outcome {
-    import(Input { path: Path::new("h.cfg"), bytes: text.as_bytes() }, options, &Site, &FakeHost)
+pub(super) fn run(text: &str, options: &Options) -> ImportResult {
+    import(ImportSource { path: Path::new("h.cfg"), bytes: text.as_bytes() }, options, &Site, &FakeHost)
 }
 
 fn converted(text: &str) -> Accepted {
@@ -837,7 +837,7 @@ fn list_of_addresses_must_be_a_regular_file() {
     );
     let with_list = |name: &str| {
         let text = listen(&format!("tcp-request connection reject if {{ src -f {name} }}"));
-        import(Input { path: &path, bytes: text.as_bytes() }, &usual(), &Disk, &FakeHost)
+        import(ImportSource { path: &path, bytes: text.as_bytes() }, &usual(), &Disk, &FakeHost)
     };
     assert!(format!("{:?}", with_list("fifo").notes).contains("not a regular file"));
     assert!(with_list("/dev/null").result.is_ok());

@@ -44,7 +44,7 @@ impl Network for Host {
 
 fn on(host: &Host, text: &str, options: &Options) -> Accepted {
     Accepted::on(
-        import(Input { path: Path::new("k.conf"), bytes: text.as_bytes() }, options, &NoFiles, host),
+        import(ImportSource { path: Path::new("k.conf"), bytes: text.as_bytes() }, options, &NoFiles, host),
         host,
     )
 }

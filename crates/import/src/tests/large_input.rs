@@ -30,7 +30,7 @@ fn each_way_to_grow_meets_a_limit() {
         (format!("-A -t 192.0.2.1:80 {}", "x ".repeat(5000)), "8192 bytes in a line"),
         (format!("-A -t 192.0.2.1:80\n{}", format!("{}\n", "x ".repeat(4000)).repeat(501)), "2000000 words"),
     ] {
-        let Outcome { notes, result } = outcome(text.as_bytes(), &options());
+        let ImportResult { notes, result } = outcome(text.as_bytes(), &options());
         let refusal = result.expect_err(reason).to_string();
         assert!(refusal.contains(reason) && notes.len() <= 20, "{reason}: {refusal}, {} notes", notes.len());
     }
@@ -60,7 +60,7 @@ fn one_invalid_backend_does_not_have_each_validated_by_itself() {
     let real_server = |number: u32| format!("real_server {} 80\n", Ipv4Addr::from_bits(0x0b00_0000 + number));
     let text = server(&((0..500).map(real_server).collect::<String>() + "real_server 192.0.2.1 80"));
     let host = CountingHost::default();
-    let input = Input { path: Path::new("k.conf"), bytes: text.as_bytes() };
+    let input = ImportSource { path: Path::new("k.conf"), bytes: text.as_bytes() };
     let imported = Accepted::on(import(input, &options(), &NoFiles, &host), &FakeHost);
     assert_eq!(imported.backends().len(), 500);
     assert!((1..200).contains(&host.0.get()), "{}", host.0.get());

@@ -1,7 +1,7 @@
 //! Virtual servers, real servers and their settings.
 
 use super::*;
-use crate::{Importance, Previous};
+use crate::{Importance, PreviousKind};
 
 const TWO: &str = "real_server 10.0.1.21 80 {\nweight 5\n}\nreal_server 10.0.1.22 80 {\nweight 2\n}";
 
@@ -155,7 +155,7 @@ fn counting_schedulers_become_least_connections_where_it_can_apply() {
     accepted(file("lb_algo lc")).has(setting).lacks("weight = 2");
     accepted(file("lb_algo wlc\nprotocol UDP")).lacks(setting).notes(3, "needs TCP");
     accepted(file("lb_algo wlc\npersistence_timeout 50")).lacks(setting).notes(3, "with persistence");
-    let previous = Some(Previous { address: "10.0.1.5".parse().unwrap(), method: None });
+    let previous = Some(PreviousKind { address: "10.0.1.5".parse().unwrap(), method: None });
     let imported = accepted_with(file("lb_algo wlc"), &Options { previous, ..options() });
     imported.lacks(&format!("\n{setting}")).notes(3, "during a takeover");
 }
@@ -239,7 +239,7 @@ fn nat_backend_stays_with_its_first_service() {
 #[test]
 fn takeover_applies_to_tcp_services() {
     let from = |address: &str| Options {
-        previous: Some(Previous { address: address.parse().unwrap(), method: None }),
+        previous: Some(PreviousKind { address: address.parse().unwrap(), method: None }),
         ..options()
     };
     let imported = accepted_with(IPVSADM.replace("2001:db8::80", "192.0.2.80"), &from("10.0.1.5"));

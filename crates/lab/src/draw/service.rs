@@ -9,7 +9,7 @@ use serde::Serialize;
 use crate::LabOptions;
 use crate::member::BackendLine;
 use crate::runner::method_name;
-use crate::services::Services;
+use crate::services::LabServices;
 use crate::topology::{SERVICE_PORT, nat_gateway, service_address};
 
 const LEAST_CONNECTIONS: &str = "balance = \"least_connections\"\n";
@@ -27,7 +27,7 @@ pub(crate) const BALANCES: [&str; 7] = [
 
 /// What a drawn service is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum ServiceKind {
     /// TCP to the lab's backends.
     Tcp,
     /// TCP to a server on each member.
@@ -40,7 +40,7 @@ pub enum Role {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DrawnService {
     /// The protocol and the servers.
-    pub role: Role,
+    pub role: ServiceKind,
     /// The forwarding method.
     pub method: Method,
     /// The port of the service, and of its servers.
@@ -53,9 +53,9 @@ pub struct DrawnService {
 impl DrawnService {
     pub(crate) fn name(&self) -> String {
         let role = match self.role {
-            Role::Tcp => "tcp",
-            Role::OnMembers => "members",
-            Role::StatelessUdp => "udp",
+            ServiceKind::Tcp => "tcp",
+            ServiceKind::OnMembers => "members",
+            ServiceKind::StatelessUdp => "udp",
         };
         format!("{role}-{}", method_name(self.method))
     }
@@ -75,7 +75,7 @@ impl DrawnService {
     pub(crate) fn to_toml(
         self,
         options: &LabOptions,
-        services: &Services,
+        services: &LabServices,
         backends: &[BackendLine],
     ) -> String {
         let mut text = format!(
@@ -93,19 +93,19 @@ impl DrawnService {
         let balance = self.balance(options, services.balance_changes());
         // Writing to a String cannot fail.
         let _ = match self.role {
-            Role::Tcp => write!(text, "{balance}{}", services.check_lines()),
+            ServiceKind::Tcp => write!(text, "{balance}{}", services.check_lines()),
             // A check that resets would end the connections of a member that is only paused.
-            Role::OnMembers => {
+            ServiceKind::OnMembers => {
                 return format!(
                     "{text}{balance}backends = \"members\"\n{}",
-                    Services::new(true).check_lines()
+                    LabServices::new(true).check_lines()
                 );
             }
-            Role::StatelessUdp if services.check().is_some() => {
-                let check = Services::new(true).check_lines();
+            ServiceKind::StatelessUdp if services.check().is_some() => {
+                let check = LabServices::new(true).check_lines();
                 writeln!(text, "protocol = \"udp\"\nstateless = true\n{check}port = {SERVICE_PORT}")
             }
-            Role::StatelessUdp => writeln!(text, "protocol = \"udp\"\nstateless = true"),
+            ServiceKind::StatelessUdp => writeln!(text, "protocol = \"udp\"\nstateless = true"),
         };
         for backend in backends {
             let _ = write!(text, "\n[[service.backend]]\n{}", backend.to_toml(None));

@@ -1,8 +1,8 @@
-use Action::{
+use ErrorKind::{ConnectionRefused, ConnectionReset, TimedOut};
+use LabAction::{
     AddBackend, FailBackend, Join, Kill, Leave, Loss, MuteSite, Partition, Pause, Reload, Restart,
     RestartWith, Split,
 };
-use ErrorKind::{ConnectionRefused, ConnectionReset, TimedOut};
 use Limit::*;
 use Observation::{Refusal, RemoteBackends};
 use Sender::{Backend, Member, Unseen};
@@ -35,7 +35,7 @@ struct Row<'a> {
     reset_by: &'a [Sender],
     broke_at: u64,
     error: Option<ErrorKind>,
-    faults: &'a [(u64, Action)],
+    faults: &'a [(u64, LabAction)],
     observed: &'a [(u64, Observation)],
 }
 
@@ -203,7 +203,7 @@ fn one_fault_alone_explains_nothing_but_a_merge() {
         Join(Some(2)),
         Loss(3, LENGTH),
         MuteSite(1, LENGTH),
-        Action::CrashSite(1),
+        LabAction::CrashSite(1),
         FailBackend(Some(2)),
     ];
     let observed = &[(20_500, VERDICT_CHANGE)];

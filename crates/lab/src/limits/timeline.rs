@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use crate::action::Action;
+use crate::action::LabAction;
 
 /// The members' verdicts are sampled four times per second, and a paused member delays a round by 0.5 s.
 const SAMPLING_LAG: Duration = Duration::from_secs(1);
@@ -12,7 +12,7 @@ const SAMPLING_LAG: Duration = Duration::from_secs(1);
 /// A change or fault that the lab has applied.
 #[derive(Clone, Debug)]
 pub(crate) struct Fault {
-    pub(crate) action: Action,
+    pub(crate) action: LabAction,
     /// The time that the lab took to apply it.
     pub(crate) applied: Range<Instant>,
     /// When the fault had ended and the cluster was safe to lose a member again, or `None` until then.
@@ -49,7 +49,7 @@ pub(crate) struct Timeline {
 }
 
 impl Timeline {
-    pub(crate) fn note_fault(&mut self, action: Action, applied: Range<Instant>) {
+    pub(crate) fn note_fault(&mut self, action: LabAction, applied: Range<Instant>) {
         self.faults.push(Fault { action, applied, settled: None });
     }
 

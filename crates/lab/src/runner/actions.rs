@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail};
 
-use super::super::action::Action;
+use super::super::action::LabAction;
 use super::super::fault_injection::{LinkFault, v4_addresses};
 use super::super::member::Member;
 use super::super::metrics::Interest;
@@ -13,31 +13,31 @@ use super::site_faults::SiteFault;
 
 impl Lab {
     /// Applies a change or fault to the running cluster.
-    pub fn carry_out(&mut self, action: Action) -> Result<()> {
+    pub fn carry_out(&mut self, action: LabAction) -> Result<()> {
         let begun = Instant::now();
-        if let Action::DrainSite(number, _) = action {
+        if let LabAction::DrainSite(number, _) = action {
             self.delay_next_update(number)?;
         }
         self.expect_withdrawal(action)?;
         match action {
-            Action::Kill(id) => {
+            LabAction::Kill(id) => {
                 let (index, member) = self.member(id)?;
                 member.kill()?;
                 self.scraper.set_interest(index, Interest::Nothing);
             }
-            Action::Crash(id) => {
+            LabAction::Crash(id) => {
                 let (index, _) = self.member(id)?;
                 self.world.members[index].cut()?;
                 self.members[index].kill()?;
                 self.scraper.set_interest(index, Interest::Nothing);
             }
-            Action::Pause(id, length) => {
+            LabAction::Pause(id, length) => {
                 let (index, member) = self.member(id)?;
                 member.pause()?;
                 self.scraper.set_interest(index, Interest::Nothing);
                 self.resumes.push((Instant::now() + length, id));
             }
-            Action::Join(id) => {
+            LabAction::Join(id) => {
                 let next = self.members.iter().find(|member| !member.has_process()).map(|member| member.id);
                 let id = id.or(next).context("no member can join: all are running")?;
                 let (index, member) = self.member(id)?;
@@ -48,20 +48,20 @@ impl Lab {
                 self.members[index].start()?;
                 self.scraper.set_interest(index, Interest::Ready);
             }
-            Action::Leave(id) => {
+            LabAction::Leave(id) => {
                 self.member(id)?.1.leave()?;
                 self.router.withdraw(id);
             }
-            Action::Restart(id) => {
+            LabAction::Restart(id) => {
                 let (index, member) = self.member(id)?;
                 member.kill()?;
                 member.start()?;
                 self.scraper.set_interest(index, Interest::Ready);
             }
-            Action::RestartWith(mistake, id, length) => self.restart_with(mistake, id, length)?,
-            Action::Upgrade(id) => self.upgrade(id)?,
-            Action::Downgrade(id) => self.downgrade(id)?,
-            Action::AddBackend(id) => {
+            LabAction::RestartWith(mistake, id, length) => self.restart_with(mistake, id, length)?,
+            LabAction::Upgrade(id) => self.upgrade(id)?,
+            LabAction::Downgrade(id) => self.downgrade(id)?,
+            LabAction::AddBackend(id) => {
                 let next = (1..=self.world.backends.len() as u32)
                     .find(|number| self.backends.iter().all(|line| line.number != *number));
                 let number = id.or(next).context("there is no backend left to add")?;
@@ -74,7 +74,7 @@ impl Lab {
                 }
                 self.reconfigure()?;
             }
-            Action::DrainBackend(number) => {
+            LabAction::DrainBackend(number) => {
                 let line = self
                     .backends
                     .iter_mut()
@@ -83,44 +83,44 @@ impl Lab {
                 line.drain = true;
                 self.reconfigure()?;
             }
-            Action::CrashBackend(number) => {
+            LabAction::CrashBackend(number) => {
                 let host = (number as usize).checked_sub(1).and_then(|index| self.world.backends.get(index));
                 host.with_context(|| format!("there is no backend {number} in this lab"))?.cut()?;
             }
-            Action::Reload(Some(id)) => self.member(id)?.1.reload()?,
-            Action::Reload(None) => self.reload_all()?,
-            Action::Enter(_) if self.is_routed_by_bgp() => {
+            LabAction::Reload(Some(id)) => self.member(id)?.1.reload()?,
+            LabAction::Reload(None) => self.reload_all()?,
+            LabAction::Enter(_) if self.is_routed_by_bgp() => {
                 bail!("cannot set the entry member: in this topology, BGP controls the routes");
             }
-            Action::Enter(_) if self.options.uses_arp() => {
+            LabAction::Enter(_) if self.options.uses_arp() => {
                 bail!("cannot set the entry member: in the arp topology, the members elect it");
             }
-            Action::Enter(_) if self.options.sites > 1 => {
+            LabAction::Enter(_) if self.options.sites > 1 => {
                 bail!(
                     "cannot set the entry member: with several sites, packets enter at their client's site; use --reroute instead"
                 );
             }
-            Action::Enter(id) => {
+            LabAction::Enter(id) => {
                 if let Some(id) = id {
                     // Fail with a clear message if there is no such member.
                     self.member(id)?;
                 }
                 self.router.pin(id);
             }
-            Action::Partition(id, length) => {
+            LabAction::Partition(id, length) => {
                 self.member(id)?;
                 self.begin_link_fault(LinkFault::Cut, Some(id), length)?;
             }
-            Action::Split(id, length) => {
+            LabAction::Split(id, length) => {
                 self.member(id)?;
                 let others = self.world.members.iter().filter(|host| host.number != id).map(|host| host.v4);
                 let others = v4_addresses(others);
                 self.begin_link_fault(LinkFault::Split(others), Some(id), length)?;
             }
-            Action::Loss(share, length) => self.begin_link_fault(LinkFault::Loss(share), None, length)?,
-            Action::Drain(id) | Action::Undrain(id) => {
+            LabAction::Loss(share, length) => self.begin_link_fault(LinkFault::Loss(share), None, length)?,
+            LabAction::Drain(id) | LabAction::Undrain(id) => {
                 self.member(id)?;
-                if matches!(action, Action::Drain(_)) {
+                if matches!(action, LabAction::Drain(_)) {
                     self.drained.insert(id);
                 } else {
                     self.drained.remove(&id);
@@ -128,23 +128,25 @@ impl Lab {
                 self.configure_all()?;
                 self.member(id)?.1.reload()?;
             }
-            Action::CutSite(number, length) => self.begin_site_fault(SiteFault::Cut, number, length)?,
-            Action::MuteSite(number, length) => self.begin_site_fault(SiteFault::Mute, number, length)?,
-            Action::CrashSite(number) => self.crash_site(number)?,
-            Action::DrainSite(number, length) => self.drain_site(number, length)?,
-            Action::RestartRouter(number) => self.restart_router(number)?,
-            Action::HangRouter(_, length)
-            | Action::CutUpstream(_, length)
-            | Action::ShutUplink(_, length) => {
+            LabAction::CutSite(number, length) => self.begin_site_fault(SiteFault::Cut, number, length)?,
+            LabAction::MuteSite(number, length) => self.begin_site_fault(SiteFault::Mute, number, length)?,
+            LabAction::CrashSite(number) => self.crash_site(number)?,
+            LabAction::DrainSite(number, length) => self.drain_site(number, length)?,
+            LabAction::RestartRouter(number) => self.restart_router(number)?,
+            LabAction::HangRouter(_, length)
+            | LabAction::CutUpstream(_, length)
+            | LabAction::ShutUplink(_, length) => {
                 self.begin_fabric_fault(action, length)?;
             }
-            Action::Reroute(number, length) => self.begin_site_fault(SiteFault::Reroute, number, length)?,
-            Action::FailBackend(number) => self.set_failing(number, true)?,
-            Action::MendBackend(number) => self.set_failing(number, false)?,
-            Action::CutClientLink(id, length) => self.cut_client_link(id, length)?,
-            Action::ChangeServices(change) => self.roll_out(change)?,
-            Action::ChangeCatalog(count) => self.change_catalog(count)?,
-            Action::Environment(fault, length) => self.begin_fault(fault, length)?,
+            LabAction::Reroute(number, length) => {
+                self.begin_site_fault(SiteFault::Reroute, number, length)?
+            }
+            LabAction::FailBackend(number) => self.set_failing(number, true)?,
+            LabAction::MendBackend(number) => self.set_failing(number, false)?,
+            LabAction::CutClientLink(id, length) => self.cut_client_link(id, length)?,
+            LabAction::ChangeServices(change) => self.roll_out(change)?,
+            LabAction::ChangeCatalog(count) => self.change_catalog(count)?,
+            LabAction::Environment(fault, length) => self.begin_fault(fault, length)?,
         }
         self.note_backend_edit(action, begun);
         // Update the routers now rather than at the next tick.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use super::super::action::Action;
+use super::super::action::LabAction;
 use super::Lab;
 
 /// The time that members get to apply a change of the backends. It also bounds the age of a member's metrics.
@@ -11,8 +11,11 @@ const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 impl Lab {
     /// Records an action that began at `begun` and has just returned, if it edits the backends.
-    pub(super) fn note_backend_edit(&mut self, action: Action, begun: Instant) {
-        if matches!(action, Action::AddBackend(_) | Action::DrainBackend(_) | Action::ChangeCatalog(_)) {
+    pub(super) fn note_backend_edit(&mut self, action: LabAction, begun: Instant) {
+        if matches!(
+            action,
+            LabAction::AddBackend(_) | LabAction::DrainBackend(_) | LabAction::ChangeCatalog(_)
+        ) {
             self.backend_changes.note(begun..Instant::now() + SETTLE_TIME);
         }
     }

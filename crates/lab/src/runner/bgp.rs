@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::super::action::Action;
+use super::super::action::LabAction;
 use super::super::member::site_name;
 use super::super::network::next_hops;
 use super::super::{admin_socket, event_report};
@@ -40,25 +40,25 @@ impl Lab {
         let member = self.members.iter().find(|member| member.is_running()).context("no member runs")?;
         admin_socket::drain_site(&member.socket(), &site_name(site), length)?;
         if self.options.uses_fabric() {
-            self.begin_fabric_fault(Action::DrainSite(number, length), length)?;
+            self.begin_fabric_fault(LabAction::DrainSite(number, length), length)?;
         }
         Ok(())
     }
 
     /// Starts to time the withdrawal of the members that `action` takes out.
-    pub(super) fn expect_withdrawal(&mut self, action: Action) -> Result<()> {
+    pub(super) fn expect_withdrawal(&mut self, action: LabAction) -> Result<()> {
         let hosts = self.world.members.iter().filter(|host| match action {
-            Action::Kill(id) | Action::Crash(id) | Action::Pause(id, _) | Action::Leave(id) => {
+            LabAction::Kill(id) | LabAction::Crash(id) | LabAction::Pause(id, _) | LabAction::Leave(id) => {
                 host.number == id
             }
-            Action::CrashSite(number) | Action::DrainSite(number, _) => host.site as u32 + 1 == number,
+            LabAction::CrashSite(number) | LabAction::DrainSite(number, _) => host.site as u32 + 1 == number,
             _ => false,
         });
         let hosts: Vec<_> = hosts.filter(|_| self.is_routed_by_bgp()).collect();
         let (Some(first), Some(window)) = (hosts.first(), self.windows.len().checked_sub(1)) else {
             return Ok(());
         };
-        let members = if self.options.uses_fabric() && matches!(action, Action::DrainSite(..)) {
+        let members = if self.options.uses_fabric() && matches!(action, LabAction::DrainSite(..)) {
             self.world.rack_routers_of(first.site).map(|router| router.upstream_link().lower).collect()
         } else {
             hosts.iter().map(|host| host.address(self.options.ipv6)).collect()

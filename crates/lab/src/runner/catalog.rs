@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 
-use super::super::admin_socket::Edit;
+use super::super::admin_socket::CatalogEdit;
 use super::super::chaos::SplitMix64;
-use super::super::services::{ServiceChange, addable};
+use super::super::services::{ServiceUpdate, addable};
 use super::Lab;
 
 /// The pause between two random changes, in milliseconds. Some follow each other at once, and others are further apart
@@ -48,15 +48,15 @@ impl Lab {
         Ok(())
     }
 
-    fn change_services(&mut self, rng: &mut SplitMix64) -> Result<(String, Edit)> {
-        let mut changes = vec![ServiceChange::AddVip, ServiceChange::AddPort, ServiceChange::RemoveServices];
+    fn change_services(&mut self, rng: &mut SplitMix64) -> Result<(String, CatalogEdit)> {
+        let mut changes = vec![ServiceUpdate::AddVip, ServiceUpdate::AddPort, ServiceUpdate::RemoveServices];
         changes.retain(|change| self.services.after(*change).is_ok());
         let change = rng.pick(&changes).context("no service can be added or removed")?;
         self.services = self.services.after(change)?;
         Ok((change.as_str().to_owned(), self.apply_request()))
     }
 
-    fn change_backend(&mut self, rng: &mut SplitMix64) -> Result<(String, Edit)> {
+    fn change_backend(&mut self, rng: &mut SplitMix64) -> Result<(String, CatalogEdit)> {
         let number = rng.between(1, self.world.backends.len() as u64) as u32;
         let key = self.backend_key(number);
         let (service, name) = (self.services.name(), key.to_string());
@@ -64,21 +64,24 @@ impl Lab {
         let known = self.backends.iter().position(|line| line.number == number);
         let old = known.map(|index| self.backends.remove(index));
         if old.is_some() && others >= MIN_BACKENDS && rng.between(0, 1) == 0 {
-            return Ok((format!("remove backend {number}"), Edit::remove_backend(&service, &name)));
+            return Ok((format!("remove backend {number}"), CatalogEdit::remove_backend(&service, &name)));
         }
         let mut line = old.unwrap_or_else(|| self.backend_line(number));
         let weights: Vec<u32> = WEIGHTS.into_iter().filter(|weight| *weight != line.weight).collect();
         line.weight = rng.pick(&weights).context("there is no other weight")?;
         self.backends.push(line);
         let verb = if old.is_some() { "reweight" } else { "add" };
-        Ok((format!("{verb} backend {number}"), Edit::put_backend(&service, &name, line.to_toml(key.port))))
+        Ok((
+            format!("{verb} backend {number}"),
+            CatalogEdit::put_backend(&service, &name, line.to_toml(key.port)),
+        ))
     }
 
-    fn apply_request(&self) -> Edit {
-        Edit::apply(self.cluster_file(0).services_toml() + &self.drawn_services_toml())
+    fn apply_request(&self) -> CatalogEdit {
+        CatalogEdit::apply(self.cluster_file(0).services_toml() + &self.drawn_services_toml())
     }
 
-    fn edit_and_verify(&mut self, edit: &Edit) -> Result<()> {
+    fn edit_and_verify(&mut self, edit: &CatalogEdit) -> Result<()> {
         ensure!(self.edit(edit)?, "the member reports no difference");
         // With a health check, each member starts to use a new backend in its own time.
         if self.services.check().is_some() {
@@ -104,7 +107,7 @@ impl Lab {
 
     /// Sends an edit to the next ready member, and keeps the lab running until the reply. Returns true if the edit
     /// changed something.
-    fn edit(&mut self, edit: &Edit) -> Result<bool> {
+    fn edit(&mut self, edit: &CatalogEdit) -> Result<bool> {
         self.catalog_edits += 1;
         let is_usable = |index: &usize| self.members[*index].is_running() && self.scraper.is_ready(*index);
         let index = self.members_from(self.catalog_edits).find(is_usable).context("no member is ready")?;

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-use super::super::action::Action;
+use super::super::action::LabAction;
 use super::super::chaos::{ChaosSite, Schedule, Step, is_backend_change};
-use super::super::chaos_report::{BrokenReport, ChangeNote, ChaosReport, Sample};
+use super::super::chaos_report::{BrokenReport, ChangeNote, ChaosReport, ClusterSample};
 use super::super::fault_injection::LinkFault;
 use super::super::metrics;
 use super::super::netns::Netns;
@@ -39,7 +39,7 @@ const SAMPLE_PERIOD: Duration = Duration::from_millis(250);
 #[derive(Debug, Default)]
 pub(super) struct State {
     notes: Vec<ChangeNote>,
-    samples: Vec<Sample>,
+    samples: Vec<ClusterSample>,
     sampled: Option<Instant>,
 }
 
@@ -88,7 +88,7 @@ impl Lab {
     fn make(&mut self, step: &Step) -> Result<()> {
         let what = step.what();
         let share = self.open_window(&what);
-        if self.deviating.is_none() && step.actions.iter().any(Action::changes_members) {
+        if self.deviating.is_none() && step.actions.iter().any(LabAction::changes_members) {
             self.deviating = share;
         }
         self.print_progress(&what);
@@ -270,7 +270,7 @@ impl Lab {
             note.unprotected_s += passed.as_secs_f64();
         }
         let counts = self.counts();
-        self.chaos.samples.push(Sample {
+        self.chaos.samples.push(ClusterSample {
             at_s: self.start.elapsed().as_secs_f64(),
             live: counts.live,
             broken: counts.broken,
@@ -330,7 +330,11 @@ impl Lab {
     }
 
     /// Builds the chaos report from the run's ledger.
-    pub(super) fn chaos_report(&mut self, seed: u64, ledger: &super::super::traffic::Ledger) -> ChaosReport {
+    pub(super) fn chaos_report(
+        &mut self,
+        seed: u64,
+        ledger: &super::super::traffic::ConnectionLedger,
+    ) -> ChaosReport {
         let book = std::mem::take(&mut self.chaos);
         let opened_before_s = self.start.saturating_duration_since(ledger.opened_at()).as_secs_f64();
         let windows = ledger.windows();

@@ -4,9 +4,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-use super::super::draw::{DrawnService, Role};
+use super::super::draw::{DrawnService, ServiceKind};
 use super::super::metrics;
-use super::super::services::ServiceChange;
+use super::super::services::ServiceUpdate;
 use super::Lab;
 
 /// The time between two members' reloads. It is longer than a connection's usual interval, so that most connections
@@ -21,10 +21,10 @@ const RELOADS: &str = "phalanx_reloads_total{result=\"done\"}";
 
 impl Lab {
     /// Applies a change to every member's configuration in turn, or to the catalog. Fails if a member does not apply it.
-    pub(super) fn roll_out(&mut self, change: ServiceChange) -> Result<()> {
+    pub(super) fn roll_out(&mut self, change: ServiceUpdate) -> Result<()> {
         let services = self.services.after(change)?;
         // A backend that was mended a moment ago still counts as unhealthy, and its connections would rightly be reset.
-        if change == ServiceChange::AddResetCheck
+        if change == ServiceUpdate::AddResetCheck
             && self.failing.is_empty()
             && !self.wait_for(|lab| !lab.has_backend_that_is("unhealthy"))?
         {
@@ -82,7 +82,7 @@ impl Lab {
     /// Returns true if a member reports this health for a backend. It ignores the servers on the members, which
     /// are unhealthy for as long as their member is down.
     fn has_backend_that_is(&self, health: &str) -> bool {
-        let on_members = self.options.drawn.iter().find(|service| service.role == Role::OnMembers);
+        let on_members = self.options.drawn.iter().find(|service| service.role == ServiceKind::OnMembers);
         let on_members = on_members.map(DrawnService::name);
         (0..self.members.len()).filter(|index| self.scraper.is_ready(*index)).any(|index| {
             let answer = metrics::ask::<serde_json::Value>(&self.world.members[index].netns, "/v1/services");

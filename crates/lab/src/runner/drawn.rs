@@ -9,15 +9,15 @@ use phalanx_admin::Subject;
 use phalanx_flow::Method;
 
 use super::super::draw::{
-    Disturbances, DrawnService, LONG_RUNNING, Refusals, Role, Scope, ServiceReport, Stop, Usage, growth,
-    is_lost_with_its_server,
+    Disturbances, DrawnService, LONG_RUNNING, Refusals, Scope, ServiceKind, ServiceReport, Stop, Usage,
+    growth, is_lost_with_its_server,
 };
 use super::super::environment::Observer;
 use super::super::fault_injection::LinkFault;
 use super::super::member::{BackendLine, ProcessState};
 use super::super::network::client_address;
 use super::super::report::Report;
-use super::super::traffic::{Broken, Traffic, TrafficOptions};
+use super::super::traffic::{Broken, LabTraffic, TrafficOptions};
 use super::Lab;
 
 /// Each drawn service has this fraction of the first service's traffic.
@@ -32,7 +32,7 @@ const RESTARTED_WITHIN: Duration = Duration::from_secs(1);
 /// The drawn services' traffic, and what has been observed so far.
 #[derive(Debug, Default)]
 pub(super) struct State {
-    traffic: Vec<(DrawnService, Traffic)>,
+    traffic: Vec<(DrawnService, LabTraffic)>,
     refusals: Option<Refusals>,
     observer: Option<Observer>,
     disturbances: Disturbances,
@@ -76,7 +76,7 @@ impl State {
             if !self.failed.insert((service.port, broken.id)) {
                 continue;
             }
-            if service.role == Role::OnMembers && is_lost_with_its_server(&broken, &self.stops) {
+            if service.role == ServiceKind::OnMembers && is_lost_with_its_server(&broken, &self.stops) {
                 self.lost += 1;
             } else {
                 self.broken.push((service, broken));
@@ -91,7 +91,7 @@ impl State {
     }
 
     pub(super) fn set_failing_checks(&self, backend: u32, fails: bool) {
-        for (_, traffic) in self.traffic.iter().filter(|(service, _)| service.role == Role::Tcp) {
+        for (_, traffic) in self.traffic.iter().filter(|(service, _)| service.role == ServiceKind::Tcp) {
             traffic.set_failing_checks(backend, fails);
         }
     }
@@ -107,15 +107,17 @@ impl Lab {
             .add_client_addresses((1..=CLIENTS).map(|number| client_address(self.options.ipv6, number)))?;
         for service in &self.options.drawn {
             let traffic = match service.role {
-                Role::Tcp => {
+                ServiceKind::Tcp => {
                     let listeners = self.world.backend_listeners(service)?;
                     if service.method == Method::Snat {
                         self.drawn.refusals = Some(Refusals::start(&listeners)?);
                     }
-                    Traffic::new(listeners)
+                    LabTraffic::new(listeners)
                 }
-                Role::OnMembers => Traffic::new(self.world.member_listeners(service.port)?),
-                Role::StatelessUdp => Traffic::with_datagrams(self.world.datagram_sockets(service.port)?),
+                ServiceKind::OnMembers => LabTraffic::new(self.world.member_listeners(service.port)?),
+                ServiceKind::StatelessUdp => {
+                    LabTraffic::with_datagrams(self.world.datagram_sockets(service.port)?)
+                }
             };
             self.drawn.traffic.push((*service, traffic?));
         }
@@ -132,7 +134,7 @@ impl Lab {
                 reopens: true,
                 ..first.share(0, TRAFFIC_DIVISOR)
             };
-            if service.role == Role::StatelessUdp {
+            if service.role == ServiceKind::StatelessUdp {
                 options = TrafficOptions { connections: 0, uploads: 0, idle: 0, half_closed: 0, ..options };
             }
             for (place, client) in (0..sites).zip(self.world.clients()) {
@@ -255,7 +257,7 @@ impl Lab {
                 name: service.name(),
                 attempted: counts.attempted,
                 broken,
-                lost_with_server: if service.role == Role::OnMembers { self.drawn.lost } else { 0 },
+                lost_with_server: if service.role == ServiceKind::OnMembers { self.drawn.lost } else { 0 },
             });
         }
         if let Some(Err(error)) = self.drawn.refusals.take().map(Refusals::finish) {
@@ -273,9 +275,14 @@ mod tests {
 
     #[test]
     fn final_report_has_the_clients_view_of_a_failure_that_the_server_saw_first() {
-        let service =
-            DrawnService { role: Role::Tcp, method: Method::Snat, port: 85, retries: 0, first_balance: 0 };
-        let traffic = Traffic::new(Vec::new()).unwrap();
+        let service = DrawnService {
+            role: ServiceKind::Tcp,
+            method: Method::Snat,
+            port: 85,
+            retries: 0,
+            first_balance: 0,
+        };
+        let traffic = LabTraffic::new(Vec::new()).unwrap();
         let ledger = traffic.ledger().clone();
         let mut state = State { traffic: vec![(service, traffic)], ..State::default() };
         ledger.note_broken(Broken::new(7, "server: connection reset".to_owned(), true, Some(2)));

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use phalanx_admin::Subject;
 
-use super::super::action::Action;
+use super::super::action::LabAction;
 use super::super::environment::{
     CLEARED_WITHIN, Cause, FAULT_LENGTH, Fault, Injected, Observer, ProblemCheck, Timeline, schedule,
     set_disk_hung,
 };
-use super::super::traffic::Ledger;
+use super::super::traffic::ConnectionLedger;
 use super::Lab;
 
 /// The time after a fault in which a member may still raise a problem because of it.
@@ -92,7 +92,7 @@ impl Lab {
             if !self.wait_until_protected()? || self.start.elapsed() >= self.options.duration() {
                 break;
             }
-            let action = Action::Environment(fault, FAULT_LENGTH);
+            let action = LabAction::Environment(fault, FAULT_LENGTH);
             self.open_window(&action.to_string());
             self.print_progress(&action.to_string());
             self.last_event = action.to_string();
@@ -117,7 +117,11 @@ impl Lab {
     }
 
     /// Checks the problems of a run that has lasted for `duration`, and adds the violations to the lab's own problems.
-    pub(super) fn check_problems(&mut self, duration: Duration, ledger: &Ledger) -> Option<ProblemCheck> {
+    pub(super) fn check_problems(
+        &mut self,
+        duration: Duration,
+        ledger: &ConnectionLedger,
+    ) -> Option<ProblemCheck> {
         let observer = self.environment.observer.take()?;
         let (run, faults) = (self.start..self.start + duration, &self.environment.faults);
         let (check, violations) =

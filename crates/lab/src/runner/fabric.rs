@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use super::super::action::Action;
+use super::super::action::LabAction;
 use super::super::fault_injection::LinkFault;
 use super::super::netns::Netns;
 use super::super::network::fabric::{UPLINKS, UPSTREAM};
@@ -23,7 +23,7 @@ const DEFAULT_ROUTE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 /// A fault of the fabric, or the drain of one of its sites.
 #[derive(Debug)]
 pub(super) struct Fault {
-    action: Action,
+    action: LabAction,
     time: Range<Instant>,
     /// The index of the next event's report.
     next_window: usize,
@@ -32,7 +32,7 @@ pub(super) struct Fault {
 
 impl Lab {
     /// Applies a fault of a rack router or an uplink, or records that a site is drained.
-    pub(super) fn begin_fabric_fault(&mut self, action: Action, length: Duration) -> Result<()> {
+    pub(super) fn begin_fabric_fault(&mut self, action: LabAction, length: Duration) -> Result<()> {
         ensure!(self.frr.is_some(), "only the fabric topology has rack routers and uplinks");
         self.set_fabric_fault(action, true)?;
         let now = Instant::now();
@@ -52,11 +52,11 @@ impl Lab {
         Ok(())
     }
 
-    fn set_fabric_fault(&self, action: Action, is_active: bool) -> Result<()> {
+    fn set_fabric_fault(&self, action: LabAction, is_active: bool) -> Result<()> {
         let (netns, only, fault) = match action {
-            Action::HangRouter(number, _) => (self.rack_router(number)?, None, LinkFault::Cut),
-            Action::CutUpstream(number, _) => (self.rack_router(number)?, Some(UPSTREAM), LinkFault::Cut),
-            Action::ShutUplink(number, _) => {
+            LabAction::HangRouter(number, _) => (self.rack_router(number)?, None, LinkFault::Cut),
+            LabAction::CutUpstream(number, _) => (self.rack_router(number)?, Some(UPSTREAM), LinkFault::Cut),
+            LabAction::ShutUplink(number, _) => {
                 let count = UPLINKS.len() * self.world.members.len();
                 let index = (number as usize).checked_sub(1).filter(|index| *index < count);
                 let index = index.with_context(|| {
@@ -156,7 +156,7 @@ impl Lab {
     /// from it, until the next event.
     pub(super) fn long_waits(&self, waits: &[Range<Instant>]) -> Vec<String> {
         // Members with `route_table` can only withdraw their routes, and clients then wait for the next update.
-        let is_exempt = |action| self.options.member_frr && matches!(action, Action::DrainSite(..));
+        let is_exempt = |action| self.options.member_frr && matches!(action, LabAction::DrainSite(..));
         let faults = self.fabric_faults.iter().filter(|fault| !is_exempt(fault.action));
         let problems = faults.filter_map(|Fault { action, time, next_window, .. }| {
             let next_event = self.windows.get(*next_window).map(|window| window.at_s.max(0.0));

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::super::chaos_report::BrokenReport;
-use super::super::draw::{DrawnService, Role};
+use super::super::draw::{DrawnService, ServiceKind};
 use super::super::limits::{self, Connection, Observation, Service, Stage, Timeline};
 use super::super::resets::{ResetLog, Sender};
 use super::super::services::NAME;
@@ -123,7 +123,7 @@ impl Lab {
         Service {
             port: drawn.map_or(SERVICE_PORT, |service| service.port),
             method: drawn.map_or(options.method(), |service| service.method),
-            is_on_members: drawn.is_some_and(|service| service.role == Role::OnMembers),
+            is_on_members: drawn.is_some_and(|service| service.role == ServiceKind::OnMembers),
             link_delay: if shares_connections { options.site_delay } else { Duration::ZERO },
             tolerated_partition: if options.profile() == "wan" { TOLERATED_ON_WAN } else { TOLERATED_ON_LAN },
         }

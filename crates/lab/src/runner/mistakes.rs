@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-use super::super::action::{Action, Mistake};
+use super::super::action::{LabAction, Mistake};
 use super::super::fault_injection::LinkFault;
 use super::super::member::write_key;
 use super::super::metrics;
@@ -36,7 +36,7 @@ impl Lab {
             }
             Mistake::Firewall => self.begin_link_fault(LinkFault::NoUdp, Some(id), length)?,
         }
-        self.carry_out(Action::Restart(id))
+        self.carry_out(LabAction::Restart(id))
     }
 
     /// Returns the name of the key file that a member is configured with.

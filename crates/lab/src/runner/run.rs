@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-use super::super::action::{Action, Event};
+use super::super::action::{LabAction, ScheduledAction};
 use super::super::report::{EventReport, Report};
 use super::super::traffic::TrafficOptions;
 use super::{Lab, TICK};
@@ -80,7 +80,7 @@ impl Lab {
     }
 
     fn events(&mut self) -> Result<()> {
-        let mut events: VecDeque<Event> = self.options.events.iter().copied().collect();
+        let mut events: VecDeque<ScheduledAction> = self.options.events.iter().copied().collect();
         events.make_contiguous().sort_by_key(|event| event.at);
         let duration = self.options.duration();
         // Later events are postponed by the time that an upgrade or a rollout takes.
@@ -100,10 +100,10 @@ impl Lab {
                 }
                 if matches!(
                     event.action,
-                    Action::Upgrade(_)
-                        | Action::Downgrade(_)
-                        | Action::ChangeServices(_)
-                        | Action::ChangeCatalog(_)
+                    LabAction::Upgrade(_)
+                        | LabAction::Downgrade(_)
+                        | LabAction::ChangeServices(_)
+                        | LabAction::ChangeCatalog(_)
                 ) {
                     later += begun.elapsed();
                 }

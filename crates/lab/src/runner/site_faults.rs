@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-use super::super::action::Action;
+use super::super::action::LabAction;
 use super::Lab;
 
 /// A temporary fault of a site.
@@ -56,7 +56,7 @@ impl Lab {
         let here = self.world.members.iter().zip(&self.members).filter(|(host, _)| host.site == site);
         let running: Vec<u32> =
             here.filter(|(_, member)| member.has_process()).map(|(host, _)| host.number).collect();
-        running.into_iter().try_for_each(|id| self.carry_out(Action::Crash(id)))
+        running.into_iter().try_for_each(|id| self.carry_out(LabAction::Crash(id)))
     }
 
     pub(super) fn end_site_faults(&mut self, now: Instant) {

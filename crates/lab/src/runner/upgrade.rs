@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 
-use super::super::action::Action;
+use super::super::action::LabAction;
 use super::Lab;
 use phalanx_forwarder::ForwarderKind;
 
@@ -18,7 +18,7 @@ impl Lab {
         let program = self.program.clone();
         self.replace_in_turn("upgrade", id, &program, |lab, id| match lab.options.forwarder_of(id) {
             // The pinned flow tables survive the restart.
-            ForwarderKind::Tc | ForwarderKind::Xdp => lab.carry_out(Action::Restart(id)),
+            ForwarderKind::Tc | ForwarderKind::Xdp => lab.carry_out(LabAction::Restart(id)),
             ForwarderKind::Rawsock => lab.leave_and_join(id),
         })
     }
@@ -69,7 +69,7 @@ impl Lab {
     }
 
     fn leave_and_join(&mut self, id: u32) -> Result<()> {
-        self.carry_out(Action::Leave(id))?;
+        self.carry_out(LabAction::Leave(id))?;
         let begun = Instant::now();
         while self.member(id)?.1.has_process() && !self.is_interrupted() {
             if begun.elapsed() > GONE_WITHIN {
@@ -77,6 +77,6 @@ impl Lab {
             }
             self.step()?;
         }
-        self.carry_out(Action::Join(Some(id)))
+        self.carry_out(LabAction::Join(Some(id)))
     }
 }

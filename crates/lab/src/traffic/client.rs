@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::byte_pattern::{self, mix};
 use super::protocol::{BANNER_BYTES, Banner, Hello, MAX_LENGTH, REPLY_BYTES, Request, TRICKLE_BYTES, reply};
 use super::server::describe;
-use super::{Assignment, Broken, Kind, Ledger, TrafficOptions, datagrams};
+use super::{Assignment, Broken, ConnectionLedger, Kind, TrafficOptions, datagrams};
 use crate::topology::client_address;
 
 /// A connection that makes no progress for this long counts as broken.
@@ -40,7 +40,7 @@ const _: () = assert!((PIECES.0 + PIECES.1) as u32 * TRICKLE_BYTES <= MAX_LENGTH
 pub(super) fn run(
     options: TrafficOptions,
     short: Kind,
-    ledger: Arc<Ledger>,
+    ledger: Arc<ConnectionLedger>,
     ids: Arc<AtomicU64>,
     stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
@@ -100,7 +100,7 @@ async fn connection(
     id: u64,
     kind: Kind,
     options: TrafficOptions,
-    ledger: Arc<Ledger>,
+    ledger: Arc<ConnectionLedger>,
     stop: watch::Receiver<bool>,
 ) {
     let mut progress = Progress {
@@ -133,7 +133,7 @@ struct Progress<'a> {
     error: Option<io::ErrorKind>,
     /// The start of the current wait. A failure is attributed to this time.
     waiting_since: Instant,
-    ledger: &'a Ledger,
+    ledger: &'a ConnectionLedger,
 }
 
 impl Progress<'_> {

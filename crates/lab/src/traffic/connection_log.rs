@@ -126,7 +126,7 @@ pub struct Assignment {
 
 /// The connection totals of the lab run so far.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Counts {
+pub struct ConnectionTotals {
     /// The number of connections that the clients tried to open.
     pub attempted: u64,
     /// The number of connections that were opened.
@@ -176,7 +176,7 @@ const FAILURE: Duration = Duration::from_secs(2);
 /// A gap belongs to the window that contains its midpoint, because a request sent just before a member fails does most
 /// of its waiting afterwards.
 #[derive(Debug)]
-pub struct Ledger {
+pub struct ConnectionLedger {
     attempted: AtomicU64,
     accepted: AtomicU64,
     bytes: AtomicU64,
@@ -202,7 +202,7 @@ struct State {
     failures: Vec<Range<Instant>>,
 }
 
-impl Ledger {
+impl ConnectionLedger {
     /// Creates an empty ledger whose first window starts now.
     pub(super) fn new() -> Self {
         Self {
@@ -339,9 +339,9 @@ impl Ledger {
     }
 
     /// Returns the connection totals of the run so far.
-    pub fn counts(&self) -> Counts {
+    pub fn counts(&self) -> ConnectionTotals {
         let state = self.state();
-        Counts {
+        ConnectionTotals {
             attempted: self.attempted.load(Ordering::Relaxed),
             opened: state.opened,
             accepted: self.accepted.load(Ordering::Relaxed),
@@ -439,7 +439,7 @@ mod tests {
 
     #[test]
     fn gap_belongs_to_the_window_of_its_midpoint() {
-        let ledger = Ledger::new();
+        let ledger = ConnectionLedger::new();
         std::thread::sleep(Duration::from_millis(20));
         let before = Instant::now() - Duration::from_millis(10);
         ledger.start_window();
@@ -453,7 +453,7 @@ mod tests {
 
     #[test]
     fn failure_seen_by_both_ends_counts_once() {
-        let ledger = Ledger::new();
+        let ledger = ConnectionLedger::new();
         for id in [1, 2] {
             ledger.note_opened(id, Kind::Long, source(), Instant::now(), Duration::ZERO);
             ledger.note_backend(id, 1);
@@ -471,7 +471,7 @@ mod tests {
 
     #[test]
     fn connection_knows_the_previous_backend_of_its_source() {
-        let ledger = Ledger::new();
+        let ledger = ConnectionLedger::new();
         let previous_backend = |id, source| {
             ledger.note_opened(id, Kind::Short, source, Instant::now(), Duration::ZERO);
             ledger.note_backend(id, id as u32);

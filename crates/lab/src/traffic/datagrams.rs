@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout};
 
 use super::client::NO_PROGRESS;
 use super::server::describe;
-use super::{Broken, Kind, Ledger};
+use super::{Broken, ConnectionLedger, Kind};
 
 /// A client repeats its request after this time, as a DNS resolver does.
 const RETRY: Duration = Duration::from_secs(1);
@@ -25,7 +25,7 @@ pub(super) async fn echo(socket: UdpSocket) {
     }
 }
 
-pub(super) async fn exchange(id: u64, target: SocketAddr, ledger: Arc<Ledger>) {
+pub(super) async fn exchange(id: u64, target: SocketAddr, ledger: Arc<ConnectionLedger>) {
     ledger.note_attempt();
     let start = Instant::now();
     let cause = match timeout(NO_PROGRESS, request(id, target)).await {

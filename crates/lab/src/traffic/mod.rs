@@ -29,7 +29,8 @@ use anyhow::{Context as _, Result, anyhow};
 use tokio::sync::watch;
 
 pub use connection_log::{
-    Assignment, Broken, Counts, Kind, Ledger, Live, PreviousUse, Second, Window, percentile,
+    Assignment, Broken, ConnectionLedger, ConnectionTotals, Kind, Live, PreviousUse, Second, Window,
+    percentile,
 };
 
 use super::netns::Netns;
@@ -78,8 +79,8 @@ impl TrafficOptions {
 
 /// The lab's running clients and servers.
 #[derive(Debug)]
-pub struct Traffic {
-    ledger: Arc<Ledger>,
+pub struct LabTraffic {
+    ledger: Arc<ConnectionLedger>,
     failing: server::FailingBackends,
     stop_clients: watch::Sender<bool>,
     stop_servers: watch::Sender<bool>,
@@ -91,7 +92,7 @@ pub struct Traffic {
     short: Kind,
 }
 
-impl Traffic {
+impl LabTraffic {
     /// Starts the servers, but no clients. Each listener is paired with its backend's number.
     pub fn new(listeners: Vec<(u32, TcpListener)>) -> Result<Self> {
         Self::start(listeners, Vec::new(), Kind::Short)
@@ -103,7 +104,7 @@ impl Traffic {
     }
 
     fn start(listeners: Vec<(u32, TcpListener)>, sockets: Vec<UdpSocket>, short: Kind) -> Result<Self> {
-        let ledger = Arc::new(Ledger::new());
+        let ledger = Arc::new(ConnectionLedger::new());
         let (stop_clients, _) = watch::channel(false);
         let (stop_servers, stopped) = watch::channel(false);
         let failing = server::FailingBackends::default();
@@ -143,7 +144,7 @@ impl Traffic {
     }
 
     /// The record of all connections.
-    pub fn ledger(&self) -> &Arc<Ledger> {
+    pub fn ledger(&self) -> &Arc<ConnectionLedger> {
         &self.ledger
     }
 
@@ -152,13 +153,13 @@ impl Traffic {
         self.stop_clients.send_replace(true);
     }
 
-    /// Returns true once all connections have ended after [`Traffic::stop`].
+    /// Returns true once all connections have ended after [`LabTraffic::stop`].
     pub fn is_finished(&self) -> bool {
         self.clients.iter().all(JoinHandle::is_finished)
     }
 
     /// Waits for the clients to end and stops the servers.
-    pub fn join(mut self) -> Result<Arc<Ledger>> {
+    pub fn join(mut self) -> Result<Arc<ConnectionLedger>> {
         self.stop();
         for client in self.clients.drain(..) {
             client
@@ -178,7 +179,7 @@ impl Traffic {
     }
 }
 
-impl Drop for Traffic {
+impl Drop for LabTraffic {
     fn drop(&mut self) {
         // Do not join the threads: after an error or Ctrl-C, that could wait 30 s for stalled connections.
         self.stop_clients.send_replace(true);

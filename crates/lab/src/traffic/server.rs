@@ -18,7 +18,7 @@ use super::protocol::{
     BANNER_BYTES, Banner, HEADER_BYTES, HEALTH_CHECK, HELLO_BYTES, Hello, REPLY_BYTES, Request,
     TRICKLE_BYTES, reply,
 };
-use super::{Broken, Ledger, datagrams};
+use super::{Broken, ConnectionLedger, datagrams};
 
 /// The maximum initial size of a connection's buffer.
 const BUFFER_BYTES: usize = 64 * 1024;
@@ -30,7 +30,7 @@ pub(super) type FailingBackends = Arc<Mutex<BTreeSet<u32>>>;
 pub(super) fn serve(
     listeners: Vec<(u32, StdListener)>,
     sockets: Vec<std::net::UdpSocket>,
-    ledger: Arc<Ledger>,
+    ledger: Arc<ConnectionLedger>,
     failing: FailingBackends,
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
@@ -49,7 +49,12 @@ pub(super) fn serve(
     })
 }
 
-async fn accept(backend: u32, listener: TcpListener, ledger: Arc<Ledger>, failing: FailingBackends) {
+async fn accept(
+    backend: u32,
+    listener: TcpListener,
+    ledger: Arc<ConnectionLedger>,
+    failing: FailingBackends,
+) {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
@@ -61,7 +66,12 @@ async fn accept(backend: u32, listener: TcpListener, ledger: Arc<Ledger>, failin
     }
 }
 
-async fn connection(backend: u32, mut stream: TcpStream, ledger: Arc<Ledger>, failing: FailingBackends) {
+async fn connection(
+    backend: u32,
+    mut stream: TcpStream,
+    ledger: Arc<ConnectionLedger>,
+    failing: FailingBackends,
+) {
     let _ = stream.set_nodelay(true);
     let mut hello = [0; HELLO_BYTES];
     // The connection's ID is unknown before the hello, so leave it to the client to count this failure.

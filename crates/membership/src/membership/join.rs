@@ -20,7 +20,7 @@ use crate::{
     identity::{self, Identity},
     incompatible_peers::Incompatibility,
     item::MemberState,
-    wire::{Contact, Greeting, KnownAs, MAX_DATAGRAM_BYTES, PREFIX_BYTES, Refusal},
+    wire::{Contact, Greeting, JoinRefusal, KnownAs, MAX_DATAGRAM_BYTES, PREFIX_BYTES},
 };
 
 /// The number of recent hellos whose replies are accepted. A reply takes one round trip, and at most ten hellos are
@@ -48,7 +48,7 @@ pub(super) struct Joining {
     /// When this member met the first active one, unless none is left.
     pub(super) met_active: Option<Instant>,
     pub(super) signs: ClusterSigns,
-    reported_refusal: Option<Refusal>,
+    reported_refusal: Option<JoinRefusal>,
     id_in_use_since: Option<Instant>,
     pub(super) may_answer_stale: bool,
     pub(super) is_table_reserved: bool,
@@ -87,7 +87,7 @@ impl Membership {
                 self.record_incompatible(now, from, Incompatibility::Differs(field));
                 // If two joiners differ, the one with the higher ID is refused.
                 if self.state != MemberState::Joining || self.config.id < peer.id {
-                    let (nonce, by, reason) = (hello.nonce, self.config.id, Refusal::Differs(field));
+                    let (nonce, by, reason) = (hello.nonce, self.config.id, JoinRefusal::Differs(field));
                     self.send_contact(peer.address, &Contact::Refused { nonce, by, reason });
                 }
                 return;
@@ -149,26 +149,26 @@ impl Membership {
         from: SocketAddr,
         nonce: u64,
         by: MemberId,
-        reason: Refusal,
+        reason: JoinRefusal,
     ) {
         if !self.joining.nonces.contains(&nonce) {
             self.counters.stale += 1;
             return;
         }
         self.incompatible_peers.record_reply(from);
-        if let Refusal::Differs(field) = reason
+        if let JoinRefusal::Differs(field) = reason
             && !self.is_member(by)
         {
             self.record_incompatible(now, from, Incompatibility::Differs(field));
         }
         self.joining.signs.record(now, Sign::Greeting(from));
         if self.state != MemberState::Joining {
-            if let Refusal::Differs(field) = reason {
+            if let JoinRefusal::Differs(field) = reason {
                 self.warn_shared(by, field);
             }
             return;
         }
-        if let Refusal::IdInUse(_) = reason {
+        if let JoinRefusal::IdInUse(_) = reason {
             // The other process may be our predecessor at another address, which will soon be confirmed down.
             let since = *self.joining.id_in_use_since.get_or_insert(now);
             if now.saturating_duration_since(since) < self.config.timing.confirm_after * 2 {

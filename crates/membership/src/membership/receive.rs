@@ -19,7 +19,7 @@ use crate::{
     identity::Identity,
     incompatible_peers::{Incompatibility, IncompatiblePeer},
     item::MemberState,
-    wire::{Contact, KIND_CONTACT, KIND_FOCA, PREFIX_BYTES, Refusal},
+    wire::{Contact, JoinRefusal, KIND_CONTACT, KIND_FOCA, PREFIX_BYTES},
 };
 
 impl Membership {
@@ -156,7 +156,7 @@ impl Membership {
                     return;
                 }
                 let at = self.view.get(sender).map_or(self.config.address, |member| member.address);
-                let (nonce, by, reason) = (hello.nonce, self.config.id, Refusal::IdInUse(at));
+                let (nonce, by, reason) = (hello.nonce, self.config.id, JoinRefusal::IdInUse(at));
                 self.send_contact(from, &Contact::Refused { nonce, by, reason });
             }
             // Accept a refusal from the process that has our ID, since there may be no other member.

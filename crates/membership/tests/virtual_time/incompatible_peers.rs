@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use phalanx_flow::MemberId;
 use phalanx_membership::{
-    Config, Digest, Event, Incompatibility, KeyRing, MemberState, Membership, Refusal, SharedField, Timing,
+    Config, Digest, Event, Incompatibility, JoinRefusal, KeyRing, MemberState, Membership, SharedField,
+    Timing,
 };
 use phalanx_testkit::detection_trial;
 use phalanx_testkit::harness::{Cluster, Network, address, config};
@@ -130,7 +131,7 @@ fn member_refuses_duplicate_of_its_own_id() {
         cluster.run_for(8 * SECOND);
         let refused = |node: usize| {
             cluster.nodes[node].events.iter().any(|(_, event)| {
-                matches!(event, Event::Refused { reason: Refusal::IdInUse(at), .. } if *at == address(1))
+                matches!(event, Event::Refused { reason: JoinRefusal::IdInUse(at), .. } if *at == address(1))
             })
         };
         assert_eq!((refused(0), refused(1)), (false, true), "together: {together}");

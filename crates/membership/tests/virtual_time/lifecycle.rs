@@ -3,7 +3,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_flow::{MemberId, member::Liveness};
 use phalanx_membership::{
-    Config, Digest, DownReason, Event, MemberState, Membership, Metadata, Refusal, SharedField, Timing,
+    Config, Digest, DownReason, Event, JoinRefusal, MemberState, Membership, Metadata, SharedField, Timing,
     Warning,
 };
 use phalanx_testkit::detection_trial;
@@ -646,7 +646,7 @@ fn a_second_process_with_the_id_of_a_live_member_is_refused() {
     duplicate.metadata.transfer_address = None;
     let node = cluster.add(duplicate).unwrap();
     cluster.run_for(20 * SECOND);
-    let refused = Event::Refused { by: MemberId(1), reason: Refusal::IdInUse(address(2)) };
+    let refused = Event::Refused { by: MemberId(1), reason: JoinRefusal::IdInUse(address(2)) };
     assert!(emitted(&cluster, [node], |event| {
         matches!((event, &refused), (Event::Refused { reason: a, .. }, Event::Refused { reason: b, .. }) if a == b)
     }));

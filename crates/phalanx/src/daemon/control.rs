@@ -29,7 +29,7 @@ use phalanx_control::nat_reply_exchange::NatReplyExchange;
 use phalanx_control::{Control, Event as ControlEvent, Sleep};
 use phalanx_decisions::handshakes::ejection;
 use phalanx_decisions::member;
-use phalanx_decisions::member::fitness::Reports;
+use phalanx_decisions::member::fitness::PeerServices;
 use phalanx_decisions::member::lost_members::Forgotten;
 use phalanx_decisions::member::superseded_views::is_superseded;
 use phalanx_flow::MemberId;
@@ -41,7 +41,7 @@ use phalanx_services::CatalogHandle;
 use tokio::sync::mpsc;
 
 use super::alarm::Alarm;
-use super::membership::{Command, MembershipDriver, MembershipEvent};
+use super::membership::{MembershipCommand, MembershipDriver, MembershipEvent};
 use super::reconcile::{Counts, Reconciler};
 use super::state_snapshot::{DaemonState, Status};
 use super::{peer_rpc, restart_checkpoint};
@@ -233,7 +233,7 @@ impl ControlDriver {
                 self.take_leave_steps(steps);
             }
             if self.leave.sequence.is_requested()
-                && members::leave::exits_at_once(self.core.view(), self.state.file().node_name().is_some())
+                && member::leave::exits_at_once(self.core.view(), self.state.file().node_name().is_some())
             {
                 return self.shut_down(Ended::LEFT).await;
             }
@@ -241,7 +241,7 @@ impl ControlDriver {
             if self.core.has_finished_final_reset() {
                 self.request_leave();
                 // Other sites would count this member as lost. The exit does not wait for them, because clients do.
-                self.membership.command(Command::Leave);
+                self.membership.command(MembershipCommand::Leave);
                 return self.shut_down(Ended::LEFT).await;
             }
         }
@@ -261,7 +261,7 @@ impl ControlDriver {
     /// `ended` with what the leave has left behind.
     async fn shut_down(mut self, mut ended: Ended) -> Ended {
         let file = self.state.file();
-        let has_successor = members::leave::has_successor(self.core.view(), file.member.id);
+        let has_successor = member::leave::has_successor(self.core.view(), file.member.id);
         let broken = self.leave.count_broken(file, &self.core, &*self.forwarder);
         if let Some(address) = self.leave.moves_to {
             ended = Ended::Moved(address);
@@ -297,7 +297,7 @@ impl ControlDriver {
         self.connection_log.write(self.core.take_ended_connections());
         self.connection_log.flush().await;
         // The next start must not form a cluster without the members that now have the connections.
-        let successors = members::leave::successors(self.core.view(), self.state.file().member.id);
+        let successors = member::leave::successors(self.core.view(), self.state.file().member.id);
         self.leave.store_successors(successors.collect()).await;
         if !self.leave.is_hurried {
             self.advertising.hooks.finish().await;
@@ -362,7 +362,7 @@ impl ControlDriver {
                     self.with_verdicts(Instant::now(), |verdicts, context| {
                         verdicts.handle_pause(context, late)
                     });
-                    self.membership.command(Command::PauseHandled(late));
+                    self.membership.command(MembershipCommand::PauseHandled(late));
                 }
                 self.handle_member_event(event);
                 self.read_lost_members();
@@ -391,7 +391,7 @@ impl ControlDriver {
         self.tick_verdicts(now);
         let waiting = self.queries.handshakes.take_waiting_clients();
         self.observe(|reachability, observer| reachability.test_paths(now, observer, waiting));
-        self.judge_fitness(now, &Reports::default());
+        self.judge_fitness(now, &PeerServices::default());
         self.advertising.watch_traffic(now, self.state.file(), &*self.forwarder);
         self.advertising.return_after_drain(now, self.state.desired(), &self.state.inputs.view);
     }
@@ -496,15 +496,15 @@ impl ControlDriver {
                     self.next_hops.set_destinations(destinations);
                     self.store_checkpoint();
                 }
-                ControlEvent::Slots(slots) => self.membership.command(Command::Slots(slots)),
-                ControlEvent::Preallocated => self.membership.command(Command::Preallocated),
+                ControlEvent::Slots(slots) => self.membership.command(MembershipCommand::Slots(slots)),
+                ControlEvent::Preallocated => self.membership.command(MembershipCommand::Preallocated),
                 ControlEvent::ReadyFor(view) | ControlEvent::StuckFor(view, _) => {
-                    self.membership.command(Command::Done(view))
+                    self.membership.command(MembershipCommand::Done(view))
                 }
                 ControlEvent::HandshakesStalled(service, backend) => {
                     self.backends.check_now(service, backend)
                 }
-                ControlEvent::ReadyToLeave => self.membership.command(Command::Leave),
+                ControlEvent::ReadyToLeave => self.membership.command(MembershipCommand::Leave),
                 _ => {}
             }
         }
@@ -574,7 +574,7 @@ impl ControlDriver {
                 }
                 LeaveStep::Transfer => {
                     tracing::info!("leaving the cluster; transferring flows to other members");
-                    self.membership.command(Command::BeginLeave);
+                    self.membership.command(MembershipCommand::BeginLeave);
                     self.core.begin_leave(Instant::now());
                 }
                 LeaveStep::Hurry => {

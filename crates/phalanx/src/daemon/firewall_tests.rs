@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use phalanx_advertise::ClosedVips;
 use phalanx_config::ServiceSpec;
-use phalanx_decisions::member::firewall::{FirewallTests, HostSetup, MAX_CLIENTS, Outcome, made_up_clients};
+use phalanx_decisions::member::firewall::{
+    FirewallResult, FirewallTests, HostSetup, MAX_CLIENTS, made_up_clients,
+};
 use phalanx_flow::key::TCP;
 use phalanx_flow::{FlowState, MemberId, Record};
 use phalanx_forwarder::{Forwarder, ScanCursor, ServiceKey};
@@ -165,7 +167,7 @@ fn test(
     due: &[ServiceKey],
     reports: &BTreeMap<MemberId, FirewallReport>,
     known: &mut KnownClients,
-) -> Vec<(ServiceKey, Outcome, Option<IpAddr>)> {
+) -> Vec<(ServiceKey, FirewallResult, Option<IpAddr>)> {
     let neighbourhood = Neighbourhood::read(status);
     let taken = &neighbourhood.taken;
     let services: Vec<&ServiceSpec> =
@@ -201,9 +203,9 @@ fn test(
         let refused = &probes - &admitted;
         let passed = probes.len() - refused.len();
         let outcome = if known.contains_key(&service) {
-            Outcome::of_known(passed, refused.len())
+            FirewallResult::of_known(passed, refused.len())
         } else {
-            Outcome::of_made_up(passed)
+            FirewallResult::of_made_up(passed)
         };
         (service, outcome, refused.first().map(|probe| probe.client))
     };

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_admin::{ClusterProblem, ProblemSeverity};
 use phalanx_config::{Config, ServiceSpec, first};
-use phalanx_kubernetes::{ConfigMapKey, Controller, Desired, Observations, Problem, Reserved};
+use phalanx_kubernetes::{ConfigMapKey, Controller, Desired, Observations, Reserved, VipProblem};
 use phalanx_services::{Configured, KubernetesServices, StateDirectory};
 use phalanx_status::{Code, Condition, Impediment, Reporter, Severity, condition};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -298,7 +298,7 @@ fn left_out(configured: &Configured) -> BTreeMap<String, String> {
 }
 
 /// Returns the critical problems that are about a VIP or a Kubernetes service.
-fn traffic_problems(problems: &[ClusterProblem], configured: &Configured) -> BTreeSet<Problem> {
+fn traffic_problems(problems: &[ClusterProblem], configured: &Configured) -> BTreeSet<VipProblem> {
     let convert = |ClusterProblem { code, subject, .. }: &ClusterProblem| {
         let (vip, port) = match &subject.service {
             Some(name) => {
@@ -309,7 +309,7 @@ fn traffic_problems(problems: &[ClusterProblem], configured: &Configured) -> BTr
             None => (subject.vip?, None),
         };
         let meaning = Code::ALL.iter().find(|known| known.name() == code)?.definition().meaning;
-        Some(Problem { vip, port, summary: format!("{meaning} ({code})") })
+        Some(VipProblem { vip, port, summary: format!("{meaning} ({code})") })
     };
     problems
         .iter()

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use phalanx_admin_server::AdminServer;
-use phalanx_advertise::{Advertiser, BgpSpeaker, ClusterProbe, Hooks, L2Announcer, Routes, Trackers};
+use phalanx_advertise::{Advertiser, BgpSpeaker, ClusterProbe, Hooks, KernelRoutes, L2Announcer, Trackers};
 use phalanx_config::{Config, ForwarderKind};
 use phalanx_control::nat_reply_exchange::NatReplyExchange;
 use phalanx_control::overrides::OverrideExchange;
@@ -45,7 +45,7 @@ use super::firewall_tests::FirewallTester;
 use super::forwarder::Choice;
 use super::kubernetes::Kubernetes;
 use super::membership::{MembershipDriver, MembershipEvent, XDP_LEASE};
-use super::peers::{Identity, Peers};
+use super::peers::{Peers, TlsIdentity};
 use super::reconcile::Reconciler;
 use super::reloader::Reloader;
 use super::restart_checkpoint::{self, Resumed};
@@ -66,7 +66,7 @@ pub(super) struct Requesters<'a> {
 pub(super) struct Member {
     pub(super) file: Arc<Config>,
     pub(super) state: Reconciler,
-    pub(super) identity: Identity,
+    pub(super) identity: TlsIdentity,
     pub(super) forwarder: Arc<dyn Forwarder>,
     pub(super) firewall: Firewall,
     pub(super) choice: Choice,
@@ -99,7 +99,7 @@ impl Member {
             ..
         } = stored;
         let blackhole = PoolBlackhole::install(file, &problems);
-        let routes = Routes::open(file, problems.clone()).context("member.route_table")?;
+        let routes = KernelRoutes::open(file, problems.clone()).context("member.route_table")?;
         tc_ingress_monitor::watch(forwarder, file.node_name().is_some(), &problems);
         let _interfaces = InterfaceDriver::start(Arc::clone(forwarder), file, &problems)?;
         forwarder.set_syn_flood_rate(file.forwarder.syn_flood_rate);
@@ -323,7 +323,7 @@ impl Member {
         lease: Arc<Lease>,
         problems: &Problems,
         checks: HealthStatusHandle,
-        routes: Option<Routes>,
+        routes: Option<KernelRoutes>,
         next_hops: &NextHopDriver,
     ) -> Arc<DaemonState> {
         let Self { file, state, forwarder, .. } = self;

@@ -23,8 +23,8 @@ use phalanx_flow::{MemberId, MemberSlot};
 use phalanx_forwarder::Forwarder;
 use phalanx_linux::Waker;
 use phalanx_membership::{
-    Config, Counters, Digest, Directory, DirectoryEvent, Echoes, Event, KeyRing, MemberState, Membership,
-    Metadata, PushPullError, Refusal, SharedSettings, Sign, View, Warning,
+    Config, Counters, Digest, Directory, DirectoryEvent, Echoes, Event, JoinRefusal, KeyRing, MemberState,
+    Membership, Metadata, PushPullError, SharedSettings, Sign, View, Warning,
 };
 use phalanx_status::{FORWARDER_DEAD, Lease, PauseMonitor, Problems, Reporter};
 use tokio::sync::{mpsc, oneshot};
@@ -65,7 +65,7 @@ const DATAGRAMS_AT_ONCE: usize = 256;
 /// A command from the control task to the membership thread.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "metadata changes a few times per second at most")]
-pub enum Command {
+pub enum MembershipCommand {
     /// Updates this member's gossiped metadata. See [`Membership::update_metadata`].
     Metadata(Metadata),
     /// Starts a graceful leave. See [`Membership::begin_leave`].
@@ -115,7 +115,7 @@ pub enum MembershipEvent {
     View(Arc<View>, HashMap<MemberId, Instant>),
     /// An event that the membership protocol reported.
     Event(Event),
-    /// Send this request to the member, and return its reply with [`Command::PushPullReply`].
+    /// Send this request to the member, and return its reply with [`MembershipCommand::PushPullReply`].
     PushPull(MemberId, Vec<u8>),
     /// An event about the other sites.
     Directory(DirectoryEvent),
@@ -134,7 +134,7 @@ impl MembershipEvent {
 
 /// Owns the membership thread.
 pub struct MembershipDriver {
-    commands: std_mpsc::Sender<Command>,
+    commands: std_mpsc::Sender<MembershipCommand>,
     waker: Waker,
     thread: Option<JoinHandle<()>>,
 }
@@ -203,17 +203,17 @@ impl MembershipDriver {
 
     /// Lets gossip fall back on QUIC. Its datagrams bypass the control task, whose turns can outlast a probe.
     pub fn relay_over(&self, peers: &Peers) {
-        self.command(Command::Peers(peers.clone()));
+        self.command(MembershipCommand::Peers(peers.clone()));
         let commands = self.commands.clone();
         let waker = self.waker.clone();
         peers.set_datagram_handler(Box::new(move |from, datagram| {
-            let _ = commands.send(Command::Relayed(from, datagram));
+            let _ = commands.send(MembershipCommand::Relayed(from, datagram));
             waker.wake();
         }));
     }
 
     /// Sends a command. It is discarded if the thread has ended.
-    pub fn command(&self, command: Command) {
+    pub fn command(&self, command: MembershipCommand) {
         let _ = self.commands.send(command);
         self.waker.wake();
     }
@@ -221,7 +221,7 @@ impl MembershipDriver {
     /// Passes on the file's seeds at other sites, if those have row tables of their own.
     pub fn set_remote_seeds(&self, file: &phalanx_config::Config) {
         if file.has_local_sites() {
-            self.command(Command::RemoteSeeds(
+            self.command(MembershipCommand::RemoteSeeds(
                 file.member.remote_seeds.iter().map(|seed| seed.address).collect(),
             ));
         }
@@ -230,7 +230,7 @@ impl MembershipDriver {
 
 impl Drop for MembershipDriver {
     fn drop(&mut self) {
-        self.command(Command::Stop);
+        self.command(MembershipCommand::Stop);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
@@ -251,7 +251,7 @@ struct Worker {
     longest_lease: Duration,
     lease: Arc<Lease>,
     events: mpsc::UnboundedSender<MembershipEvent>,
-    inbox: std_mpsc::Receiver<Command>,
+    inbox: std_mpsc::Receiver<MembershipCommand>,
     last_view: Arc<View>,
     /// The revision of the view that was last compared with `last_view`.
     view_revision: u64,
@@ -297,7 +297,7 @@ impl Worker {
                 });
             }
             while let Ok(command) = self.inbox.try_recv() {
-                if matches!(command, Command::Stop) {
+                if matches!(command, MembershipCommand::Stop) {
                     return;
                 }
                 self.handle_command(command);
@@ -364,28 +364,30 @@ impl Worker {
         self.round_at + membership_rounds::interval(timer, self.longest_lease, polls)
     }
 
-    fn handle_command(&mut self, command: Command) {
+    fn handle_command(&mut self, command: MembershipCommand) {
         let now = Instant::now();
         match command {
-            Command::Metadata(metadata) => {
+            MembershipCommand::Metadata(metadata) => {
                 if let Err(error) = self.membership.update_metadata(now, metadata) {
                     tracing::error!(%error, "cannot update gossip metadata");
                 }
             }
-            Command::BeginLeave => self.membership.begin_leave(now),
-            Command::PauseHandled(late) => self.unhandled_pauses -= u32::from(late >= LONG_PAUSE),
-            Command::Preallocated => self.membership.report_table_reserved(now),
-            Command::AwaitsHealthChecks(awaits) => self.membership.set_awaits_health_checks(now, awaits),
-            Command::KeepsLeaseInPair(keeps) => self.membership.set_keeps_lease_in_pair(keeps),
-            Command::Done(name) => self.membership.report_done(now, name),
-            Command::Leave => self.membership.leave(now),
-            Command::Seeds(seeds) => self.membership.set_seeds(seeds),
-            Command::RemoteSeeds(seeds) => {
+            MembershipCommand::BeginLeave => self.membership.begin_leave(now),
+            MembershipCommand::PauseHandled(late) => self.unhandled_pauses -= u32::from(late >= LONG_PAUSE),
+            MembershipCommand::Preallocated => self.membership.report_table_reserved(now),
+            MembershipCommand::AwaitsHealthChecks(awaits) => {
+                self.membership.set_awaits_health_checks(now, awaits)
+            }
+            MembershipCommand::KeepsLeaseInPair(keeps) => self.membership.set_keeps_lease_in_pair(keeps),
+            MembershipCommand::Done(name) => self.membership.report_done(now, name),
+            MembershipCommand::Leave => self.membership.leave(now),
+            MembershipCommand::Seeds(seeds) => self.membership.set_seeds(seeds),
+            MembershipCommand::RemoteSeeds(seeds) => {
                 if let Err(error) = self.set_remote_seeds(now, seeds) {
                     tracing::error!(%error, "cannot start gossip with other sites");
                 }
             }
-            Command::DirectoryState(state, reply) => {
+            MembershipCommand::DirectoryState(state, reply) => {
                 let Some(directory) = &mut self.directory else { return };
                 match (directory.handle_push_pull(now, &state), reply) {
                     (Ok(own), Some(reply)) => drop(reply.send(own)),
@@ -393,27 +395,29 @@ impl Worker {
                     (Err(error), _) => Self::log_push_pull_error(&error),
                 }
             }
-            Command::Keys(keys) => {
+            MembershipCommand::Keys(keys) => {
                 self.cookie = keys.cookies().next().unwrap_or_default();
                 self.membership.set_keys(&keys);
             }
-            Command::TestPaths(request) => {
+            MembershipCommand::TestPaths(request) => {
                 self.path_test = Some(PathTest::begin(request, &mut self.membership, now))
             }
-            Command::SharedSettings(shared) => self.membership.set_shared(shared),
-            Command::PushPull(request, reply) => match self.membership.handle_push_pull(now, &request) {
-                Ok(answer) => drop(reply.send(answer)),
-                Err(error) => Self::log_push_pull_error(&error),
-            },
-            Command::PushPullReply(reply) => {
+            MembershipCommand::SharedSettings(shared) => self.membership.set_shared(shared),
+            MembershipCommand::PushPull(request, reply) => {
+                match self.membership.handle_push_pull(now, &request) {
+                    Ok(answer) => drop(reply.send(answer)),
+                    Err(error) => Self::log_push_pull_error(&error),
+                }
+            }
+            MembershipCommand::PushPullReply(reply) => {
                 if let Err(error) = self.membership.handle_push_pull_reply(now, &reply) {
                     Self::log_push_pull_error(&error);
                 }
             }
-            Command::Slots(slots) => self.slots = slots,
-            Command::Peers(peers) => self.peers = Some(peers),
-            Command::Relayed(peer, message) => self.handle_relayed(now, peer, &message),
-            Command::Stop => {}
+            MembershipCommand::Slots(slots) => self.slots = slots,
+            MembershipCommand::Peers(peers) => self.peers = Some(peers),
+            MembershipCommand::Relayed(peer, message) => self.handle_relayed(now, peer, &message),
+            MembershipCommand::Stop => {}
         }
     }
 
@@ -564,7 +568,7 @@ impl Worker {
                     self.emit(MembershipEvent::PushPull(with, request));
                 }
                 // The member keeps trying to join until the settings match. `compatibility` reports it meanwhile.
-                Event::Refused { by, reason: Refusal::Differs(field) } => {
+                Event::Refused { by, reason: JoinRefusal::Differs(field) } => {
                     tracing::debug!(%by, field = field.name(), "join refused because a cluster-wide setting differs");
                 }
                 // The `compatibility` module keeps a warning active for as long as the members' shared settings differ.

@@ -52,7 +52,7 @@ use self::kubernetes::Kubernetes;
 use self::member::{Member, Requesters};
 #[doc(hidden)]
 pub use self::peer_rpc::reencode_request;
-use self::peers::Identity;
+use self::peers::TlsIdentity;
 use self::reconcile::{Desired, Inputs, OwnState, Reconciler, Sources};
 use self::restart_checkpoint::Resumed;
 use self::signals::Termination;
@@ -120,7 +120,7 @@ async fn run_forwarder(
     requesters: Requesters<'_>,
     alarm: &Alarm,
 ) -> anyhow::Result<Ended> {
-    let identity = Identity::generate()?;
+    let identity = TlsIdentity::generate()?;
     let suspensions = control::Suspensions::at_start(&file, &stored);
     let obeys_firewall = file.forwarder.bypass_firewall != BypassFirewall::All;
     if obeys_firewall {

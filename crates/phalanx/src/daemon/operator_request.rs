@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use phalanx_admin::{Action, Done, Ranked, Refusal};
+use phalanx_admin::{Done, OperatorAction, Ranked, Refusal};
 use phalanx_config::{Config, ServiceSpec};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{FlowKey, MemberId};
@@ -30,7 +30,7 @@ pub(crate) enum Request {
     /// Leave the cluster, then exit (SIGTERM).
     Leave,
     /// Perform an admin action and reply with its result.
-    Act(Action, Reply),
+    Act(OperatorAction, Reply),
     /// An operator has applied services on these VIPs, which ends suspensions. There is no reply if it ends none.
     Resume(BTreeSet<IpAddr>, Reply),
     /// Eject these backends of a service, whose handshakes fail.

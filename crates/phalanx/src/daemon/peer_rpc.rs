@@ -83,12 +83,12 @@ requests! {
     Offer() -> phalanx_advertise::Offer;
     /// Asks for the receiver's connection counts, given the IDs of the members that send none.
     /// The flag says whether the receiver may count incrementally.
-    Usage(Vec<u32>, bool) -> phalanx_status::Report;
+    Usage(Vec<u32>, bool) -> phalanx_status::MemberTotals;
     /// Synchronizes the service catalog.
     Catalog(phalanx_services::CatalogRequest) -> Opaque;
     /// Asks for the receiver's share of a selection of connections, given the IDs of the members that send none. The
     /// reply is `None` if the receiver is busy.
-    Connections(Vec<u32>, phalanx_status::Selection) -> Option<phalanx_status::Share>;
+    Connections(Vec<u32>, phalanx_status::ConnectionFilter) -> Option<phalanx_status::Share>;
     /// Asks for the receiver's list of NAT backends, with its digest. It is sent only to members that gossip one.
     NatReplies() -> Option<(u32, Vec<NatReply>)>;
     /// Asks whether each backend that the receiver has a check result for is usable.
@@ -100,7 +100,7 @@ requests! {
     /// Asks what the receiver has counted since the member with this ID failed or left.
     Failover(u32) -> Option<phalanx_status::failover::FailoverShare>;
     /// Like [`Connections`], and also asks for the numbers of connections by the client's prefix.
-    TopClients(Vec<u32>, phalanx_status::Selection, phalanx_status::Grouping) -> Option<(phalanx_status::Share, phalanx_status::Tally)>;
+    TopClients(Vec<u32>, phalanx_status::ConnectionFilter, phalanx_status::Grouping) -> Option<(phalanx_status::Share, phalanx_status::PrefixTally)>;
     /// Asks for the recent outcomes of the handshakes with these services' backends.
     Handshakes(std::collections::BTreeSet<ServiceKey>) -> Vec<(ServiceBackend, phalanx_decisions::handshakes::Evidence)>;
     /// Asks for the results of the receiver's `phalanx doctor` tests, at most this many milliseconds old.
@@ -116,7 +116,7 @@ requests! {
     /// Has the receiver evict some of its flows.
     Evict(super::queries::EvictionOrder) -> bool;
     /// Like [`Connections`], with the addresses and ports that backends see with source NAT.
-    SourcedConnections(Vec<u32>, phalanx_status::Selection, Option<SocketAddr>) -> Option<SourcedShare>;
+    SourcedConnections(Vec<u32>, phalanx_status::ConnectionFilter, Option<SocketAddr>) -> Option<SourcedShare>;
     /// Has the receiver release the pins that this service had before this timestamp.
     ReleasePins(ServiceKey, u64) -> bool;
     /// Asks which of the sender's probes of a stateful filter arrive.

@@ -29,7 +29,7 @@ use tokio::task::JoinHandle;
 
 mod certificates;
 
-pub use certificates::{Fingerprint, Identity};
+pub use certificates::{Fingerprint, TlsIdentity};
 use certificates::{client_config, peer_fingerprint, server_config};
 
 /// The size limit of a request or reply. A longer one is a fault or an attack, and the stream is reset.
@@ -92,11 +92,11 @@ pub struct Peer {
 #[derive(Debug)]
 pub enum PeerEvent {
     /// The frame stream is open in both directions.
-    Connected(MemberId, Link),
+    Connected(MemberId, ConnectionNumber),
     /// The link closed, and any data in flight is lost.
-    Disconnected(MemberId, Link),
+    Disconnected(MemberId, ConnectionNumber),
     /// Bytes of the frame stream, in order, but not aligned to frame boundaries.
-    Frame(MemberId, Link, Vec<u8>),
+    Frame(MemberId, ConnectionNumber, Vec<u8>),
     /// A request from the peer. Dropping `reply` resets the stream.
     Request {
         /// The member that sent the request.
@@ -109,7 +109,7 @@ pub enum PeerEvent {
 }
 
 /// The number of a connection, unique within the process.
-pub type Link = u64;
+pub type ConnectionNumber = u64;
 
 /// The first byte of a QUIC stream gives the stream's type.
 const FRAMES: u8 = b'F';
@@ -131,7 +131,7 @@ type WantedPeer = (Peer, Option<JoinHandle<()>>);
 pub type DatagramHandler = Box<dyn Fn(MemberId, Vec<u8>) + Send + Sync>;
 
 struct OpenLink {
-    link: Link,
+    link: ConnectionNumber,
     /// The time from which QUIC's path MTU is reliable.
     mtu_known_at: Instant,
     /// The number of black holes that QUIC had detected at the last check. Each resets its path MTU.
@@ -169,7 +169,7 @@ impl Peers {
     /// each datagram would wake two of them.
     pub fn start(
         local: MemberId,
-        identity: &Identity,
+        identity: &TlsIdentity,
         address: SocketAddr,
         events: mpsc::Sender<PeerEvent>,
     ) -> anyhow::Result<Self> {
@@ -238,7 +238,7 @@ impl Peers {
 
     /// Queues bytes on a link's frame stream. They are discarded if the link has closed, which
     /// [`PeerEvent::Disconnected`] reports.
-    pub fn send(&self, to: MemberId, link: Link, frame: Vec<u8>) {
+    pub fn send(&self, to: MemberId, link: ConnectionNumber, frame: Vec<u8>) {
         if let Some(open) = lock(&self.0.open).get(&to)
             && open.link == link
             && open.outbox.try_send(frame).is_err()

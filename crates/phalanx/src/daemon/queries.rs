@@ -8,8 +8,8 @@ use std::time::{Instant, SystemTime};
 
 use phalanx_admin::metrics::Sample;
 use phalanx_admin::{
-    Action, AdminSource, BackendCondition, Changes, ClusterProblems, ConnectionQuery, Connections, Done,
-    EventQuery, Events, Explain, FlowQuery, Freshness, Health, Members, Overview, Refusal, Reload,
+    AdminSource, BackendCondition, Changes, ClusterProblems, ConnectionQuery, Connections, Done, EventQuery,
+    Events, Explain, FlowQuery, Freshness, Health, Members, OperatorAction, Overview, Refusal, Reload,
     ReloadTrigger, ServiceHealth, Services, TopClients, TopQuery,
 };
 use phalanx_config::{Config, services_named};
@@ -155,7 +155,7 @@ impl Source {
     }
 
     /// Has this member's control task perform an action.
-    async fn act_here(&self, action: Action) -> Result<Done, Refusal> {
+    async fn act_here(&self, action: OperatorAction) -> Result<Done, Refusal> {
         let (reply, answer) = oneshot::channel();
         // If the control task has ended, `reply` is dropped and the next line reports that.
         let _ = self.member.requests.send(Request::Act(action, reply)).await;
@@ -287,7 +287,7 @@ impl AdminSource for Source {
         self.member.shared.readiness.current().stalled
     }
 
-    async fn act(self: Arc<Self>, action: Action) -> Result<Done, Refusal> {
+    async fn act(self: Arc<Self>, action: OperatorAction) -> Result<Done, Refusal> {
         if self.reloader.in_force().has_local_sites() {
             self.act_with_other_sites(action).await
         } else {

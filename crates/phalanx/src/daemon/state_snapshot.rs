@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use phalanx_advertise::{Advertisements, Advertiser, BgpSpeaker, Routes};
+use phalanx_advertise::{Advertisements, Advertiser, BgpSpeaker, KernelRoutes};
 use phalanx_config::{BackendSpec, EffectiveServices, ServiceSpec, counted};
 use phalanx_control::overrides::Overrides;
 use phalanx_control::{ChangedFlows, CompletedHandshakes, Control, TableRanking};
@@ -185,7 +185,7 @@ pub(crate) struct DaemonState {
     /// The flows that have changed since the last count.
     pub changed_flows: ChangedFlows,
     /// The kernel routes that advertise the VIPs, if `member.route_table` is set.
-    pub routes: Option<Routes>,
+    pub routes: Option<KernelRoutes>,
     /// The BGP speaker.
     pub bgp: BgpSpeaker,
     /// Decides which VIPs this member advertises.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 use phalanx_advertise::Advertisements;
 use phalanx_decisions::backends::{BackendCheck, HealthStatusHandle};
 use phalanx_decisions::problems::status_problems::{
-    FailedBackend, HealthSource, Snapshot, conditions, excuse,
+    FailedBackend, HealthSource, StatusSnapshot, conditions, excuse,
 };
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_services::CatalogHandle;
@@ -45,7 +45,7 @@ impl Watcher {
         let refused = self.reloader.latest().filter(|reload| !reload.applied);
         let expiry = self.reloader.credentials().and_then(|in_force| in_force.certificate_expiry());
         let failed = failed_backends(&status, &self.shared.checks, &advertisements);
-        let snapshot = Snapshot {
+        let snapshot = StatusSnapshot {
             wall_clock: SystemTime::now(),
             services: &status.services,
             overrides: &status.overrides,

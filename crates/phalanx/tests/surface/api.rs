@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use phalanx_admin::metrics;
 use phalanx_admin::{
-    Action, AdminSource, BackendCondition, CatalogSource, Changes, ClusterProblems, ConnectionQuery,
-    Connections, DoctorReport, Done, Edit, EditRefusal, EditRequest, EditResult, EventQuery, Events, Explain,
-    FlowQuery, Freshness, Health, History, Members, Overview, Refusal, Reload, Sample, ServiceHealth,
+    AdminSource, BackendCondition, CatalogSource, Changes, ClusterProblems, ConnectionQuery, Connections,
+    DoctorReport, Done, Edit, EditRefusal, EditRequest, EditResult, EventQuery, Events, Explain, FlowQuery,
+    Freshness, Health, History, Members, OperatorAction, Overview, Refusal, Reload, Sample, ServiceHealth,
     ServiceSource, Services, Tagged, TopClients, TopQuery,
 };
 use phalanx_admin_server::exposition::{self, Format};
@@ -273,10 +273,10 @@ impl AdminSource for Stub {
         released(json!({"ready": self.ready, "safe_to_lose": self.ready, "reasons": []}))
     }
 
-    async fn act(self: Arc<Self>, action: Action) -> Result<Done, Refusal> {
+    async fn act(self: Arc<Self>, action: OperatorAction) -> Result<Done, Refusal> {
         match action {
             _ if !self.ready => Err(Refusal::Conflict(String::new())),
-            Action::Drain(order) if order.member == Some(UNKNOWN_MEMBER) => {
+            OperatorAction::Drain(order) if order.member == Some(UNKNOWN_MEMBER) => {
                 Err(Refusal::Unknown("member", String::new()))
             }
             _ => Ok(released(json!({"done": "", "warnings": []}))),

@@ -2,7 +2,7 @@
 
 use phalanx_flow::{BackendId, FlowFlags, FlowKey, FlowState, Method, Record};
 
-use super::{Digests, Frame, FrameDecoder, Item, PinList, Refusal, Signal, encode};
+use super::{Digests, Frame, FrameDecoder, Item, ItemRefusal, PinList, Signal, encode};
 use crate::digest::RowDigest;
 use crate::testing::{key, record};
 
@@ -45,7 +45,7 @@ fn frames() -> Vec<(&'static str, Frame)> {
         Item::IdleReply { key, created_at, idle_ms: None },
         Item::CacheFill { record: records()[3], token: 0x1235 },
     ];
-    let refused = vec![(1, Refusal::Full), (2, Refusal::UnknownBackend)];
+    let refused = vec![(1, ItemRefusal::Full), (2, ItemRefusal::UnknownBackend)];
     let digests = Digests { round: 5, former: true, first: 2, last: 900, rows: vec![(3, 4, u64::MAX - 5)] };
     let pins = PinList {
         service: ([192, 0, 2, 1].into(), 80, 6),

@@ -43,9 +43,9 @@ fn any_item() -> impl Strategy<Value = Item> {
     ]
 }
 
-fn any_refusals() -> impl Strategy<Value = Vec<(u16, Refusal)>> {
+fn any_refusals() -> impl Strategy<Value = Vec<(u16, ItemRefusal)>> {
     prop::collection::vec(
-        (any::<u16>(), prop_oneof![Just(Refusal::Full), Just(Refusal::UnknownBackend)]),
+        (any::<u16>(), prop_oneof![Just(ItemRefusal::Full), Just(ItemRefusal::UnknownBackend)]),
         0..20,
     )
 }

@@ -10,11 +10,11 @@ use super::expiry::IDLE_SLACK_MS;
 use super::fanout::CLOCK_KEY;
 use super::tuple_reuse::Removal;
 use super::{
-    Event, FlowVersion, Flows, Frame, Holders, Item, Refusal, Replicator, Signal, Unprotected, Upserted,
+    Event, FlowVersion, Flows, Frame, Holders, Item, ItemRefusal, Replicator, Signal, Unprotected, Upserted,
 };
 
 /// The records of a peer's frame that were refused, by index in the frame.
-type Refused = Vec<(u16, Refusal)>;
+type Refused = Vec<(u16, ItemRefusal)>;
 
 pub(super) fn version(record: &Record) -> FlowVersion {
     (record.key, record.created_at, record.update)
@@ -216,7 +216,7 @@ impl Replicator {
         from: MemberId,
         record: &Record,
         answer: Upserted,
-    ) -> Option<Refusal> {
+    ) -> Option<ItemRefusal> {
         match answer {
             Upserted::Applied => None,
             Upserted::Stale => {
@@ -228,8 +228,8 @@ impl Replicator {
                 }
                 None
             }
-            Upserted::Full => Some(Refusal::Full),
-            Upserted::UnknownBackend => Some(Refusal::UnknownBackend),
+            Upserted::Full => Some(ItemRefusal::Full),
+            Upserted::UnknownBackend => Some(ItemRefusal::UnknownBackend),
         }
     }
 

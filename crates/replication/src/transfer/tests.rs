@@ -17,7 +17,8 @@ fn one_row(old: [u32; 2], new: [u32; 2], live: &[u32]) -> (Vec<u32>, LocalAction
 fn one_row_among(old: [u32; 2], new: [u32; 2], survivors: &Survivors) -> (Vec<u32>, LocalAction) {
     let (old, new) = (TestRanking::explicit(&[old]), TestRanking::explicit(&[new]));
     let caches = BTreeSet::new();
-    let change = Change { local: MemberId(M), old: &old, new: &new, survivors, caches: &caches, ahead: None };
+    let change =
+        RowTableChange { local: MemberId(M), old: &old, new: &new, survivors, caches: &caches, ahead: None };
     let plan = plan(&change, [record(1, 1)]);
     assert!(plan.holders.values().all(|records| *records == [record(1, 1)]));
     (plan.holders.keys().map(|id| id.0).collect(), plan.local[0].1)
@@ -56,7 +57,8 @@ fn only_our_own_transfers_count_as_sent_ahead() {
         let members = members.iter().map(|&id| MemberId(id)).collect();
         let ahead = Some(Ahead { base: &base, ranking: &sent, members: &members });
         let local = MemberId(M);
-        let change = Change { local, old: &old, new: &new, survivors: &survivors, caches: &caches, ahead };
+        let change =
+            RowTableChange { local, old: &old, new: &new, survivors: &survivors, caches: &caches, ahead };
         plan(&change, [record(1, 1)]).holders.into_keys().collect::<Vec<_>>()
     };
     assert_eq!(receivers([M, X], &[M, N]), []);
@@ -86,7 +88,7 @@ fn claim_20_transfer_tables_go_to_all_remaining_members_where_caches_are_on() {
     let survivors = Survivors::all([M, Y, N].map(MemberId));
     let plan_with = |caches: &[u32]| {
         let caches = caches.iter().map(|&id| MemberId(id)).collect();
-        let change = Change {
+        let change = RowTableChange {
             local: MemberId(M),
             old: &old,
             new: &new,
@@ -112,7 +114,7 @@ fn claim_20_case_750_caches_flush_what_the_departed_owned_and_no_more() {
     let caches = BTreeSet::new();
     let flushed = |live: &[u32]| {
         let survivors = Survivors::all(live.iter().map(|&id| MemberId(id)));
-        let change = Change {
+        let change = RowTableChange {
             local: MemberId(N),
             old: &old,
             new: &new,
@@ -132,7 +134,7 @@ fn cache_sends_only_flows_without_a_surviving_holder() {
     let caches = BTreeSet::new();
     let offered = |live: &[u32]| {
         let survivors = Survivors::all(live.iter().map(|&id| MemberId(id)));
-        let change = Change {
+        let change = RowTableChange {
             local: MemberId(8),
             old: &old,
             new: &new,
@@ -164,7 +166,7 @@ fn restarted_member_is_sent_all_its_rows() {
     let rows = |without_flows: &[u32]| {
         let mut survivors = Survivors::all([M, X, Y].map(MemberId));
         survivors.without_flows.extend(without_flows.iter().map(|&id| MemberId(id)));
-        let change = Change {
+        let change = RowTableChange {
             local: MemberId(M),
             old: &ranking,
             new: &ranking,
@@ -246,7 +248,7 @@ proptest! {
             .filter(|key| tables.values().all(|table| !table.contains_key(key))).collect();
         let mut sent = Vec::new();
         for (&local, table) in &tables {
-            let change = Change { local, old: &old, new: &new, survivors: &survivors, caches: &caches, ahead: None };
+            let change = RowTableChange { local, old: &old, new: &new, survivors: &survivors, caches: &caches, ahead: None };
             let plan = plan(&change, table.values().copied());
             for (to, records) in plan.holders {
                 prop_assert!(to != local);

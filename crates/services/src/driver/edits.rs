@@ -7,7 +7,7 @@ use std::time::Instant;
 use phalanx_admin::{
     ChangeKind, Edit, EditRefusal, EditRequest, EditResult, Refusal, Tagged, Usage, rough_duration,
 };
-use phalanx_catalog::{Catalog, Coordinator, Denied, Host as _, Turn, WrongClock};
+use phalanx_catalog::{Catalog, Coordinator, CoordinatorHost as _, Denied, Turn, WrongClock};
 use phalanx_config::{ServiceSpec, System, Validator, counted, first, unsupported_setting};
 use phalanx_control::peer_replies::NoReply;
 use phalanx_flow::MemberId;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use phalanx_catalog::{Answer, Host as _, Peer};
+use phalanx_catalog::{Answer, CoordinatorHost as _, Peer};
 use phalanx_flow::MemberId;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;

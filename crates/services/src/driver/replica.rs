@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_catalog::{
-    Answer, Author, Catalog, Conflict, Host, Origin, Peer, Presence, Pull, Pulled, Ticket,
+    Answer, Author, Catalog, Conflict, CoordinatorHost, Origin, Peer, Presence, Pull, Pulled, Ticket,
 };
 use phalanx_control::peer_replies::NoReply;
 use phalanx_flow::MemberId;
@@ -166,7 +166,7 @@ impl<D: Daemon> Replica<D> {
     }
 }
 
-/// See [`Host::peers`].
+/// See [`CoordinatorHost::peers`].
 pub(crate) fn peers(view: &ClusterView, local: MemberId) -> Vec<Peer> {
     let peer = |member: &MemberView| {
         Some(Peer {
@@ -180,7 +180,7 @@ pub(crate) fn peers(view: &ClusterView, local: MemberId) -> Vec<Peer> {
     view.members.iter().filter(|member| member.id != local).filter_map(peer).collect()
 }
 
-/// See [`Host::presence`]. A member joins its own site, whatever the others do.
+/// See [`CoordinatorHost::presence`]. A member joins its own site, whatever the others do.
 pub(crate) fn presence(view: &ClusterView, local: MemberId) -> Presence {
     if view.get(local).is_some_and(is_active) {
         Presence::Active
@@ -195,7 +195,7 @@ fn is_active(member: &MemberView) -> bool {
     member.known && member.state != MemberState::Joining
 }
 
-impl<D: Daemon> Host for Replica<D> {
+impl<D: Daemon> CoordinatorHost for Replica<D> {
     fn catalog(&self) -> &Catalog {
         &self.state.applied.catalog
     }

@@ -6,8 +6,8 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use phalanx_catalog::{
-    Answer, Author, Catalog, Coordinator, Definition, Host, Origin, Peer, Presence, Pull, Pulled, ReplicaId,
-    Stamp, Statement, Ticket,
+    Answer, Author, Catalog, Coordinator, CoordinatorHost, Definition, Origin, Peer, Presence, Pull, Pulled,
+    ReplicaId, Stamp, Statement, Ticket,
 };
 use phalanx_flow::MemberId;
 use phalanx_membership::{
@@ -283,7 +283,7 @@ impl Replica<'_> {
     }
 }
 
-impl Host for Replica<'_> {
+impl CoordinatorHost for Replica<'_> {
     fn catalog(&self) -> &Catalog {
         &self.node().catalog
     }

@@ -11,7 +11,9 @@ use phalanx_flow::{FlowState, MemberId, Record};
 use phalanx_forwarder::{BackendKey, FlowClass, ScanCursor};
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Details, FirstConnections, Grouping, Identity, Selection, Share, Tally, connection_state};
+use super::{
+    ConnectionFilter, Details, FirstConnections, Grouping, Identity, PrefixTally, Share, connection_state,
+};
 use crate::member_reports::{Holders, Predecessors};
 use crate::service_directory::ServiceDirectory;
 
@@ -27,7 +29,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(2);
 type SourceOf = dyn Fn(&Record) -> Option<SocketAddr>;
 
 /// A member's row table and services at the beginning of a scan.
-pub struct RowTable {
+pub struct ScanContext {
     /// The digest of the member's view, or `None` if the member is sending or awaiting transfer tables.
     pub settled_view: Option<u64>,
     /// Returns the holders of a record's row.
@@ -46,19 +48,19 @@ pub struct Scanner(mpsc::Sender<Request>);
 
 #[derive(Debug)]
 struct Request {
-    selection: Selection,
+    selection: ConnectionFilter,
     absent: Vec<MemberId>,
     grouping: Option<Grouping>,
-    reply: oneshot::Sender<(Share, Tally)>,
+    reply: oneshot::Sender<(Share, PrefixTally)>,
 }
 
 /// The matches of one selection so far, and the requests that wait for them.
 struct Search {
-    selection: Selection,
+    selection: ConnectionFilter,
     absent: Vec<MemberId>,
     grouping: Option<Grouping>,
-    replies: Vec<oneshot::Sender<(Share, Tally)>>,
-    tally: Tally,
+    replies: Vec<oneshot::Sender<(Share, PrefixTally)>>,
+    tally: PrefixTally,
     matched: u64,
     first: FirstConnections,
 }
@@ -73,7 +75,7 @@ impl Scanner {
     pub fn start<V, R>(local: MemberId, visit_slice: V, rows: R) -> Self
     where
         V: Fn(ScanCursor, &mut dyn FnMut(&Record)) -> Option<ScanCursor> + Send + Sync + 'static,
-        R: Fn() -> RowTable + Send + Sync + 'static,
+        R: Fn() -> ScanContext + Send + Sync + 'static,
     {
         let (requests, mut waiting) = mpsc::channel(MAX_WAITING);
         let answer = Arc::new(move |batch| scan(local, &visit_slice, &rows(), searches(batch)));
@@ -92,17 +94,17 @@ impl Scanner {
 
     /// Returns the selected connections that this member has to list if the members in `absent` do not, or `None` if too
     /// many requests are waiting.
-    pub async fn share(&self, selection: Selection, absent: Vec<MemberId>) -> Option<Share> {
+    pub async fn share(&self, selection: ConnectionFilter, absent: Vec<MemberId>) -> Option<Share> {
         Some(self.search(selection, absent, None).await?.0)
     }
 
     /// Like [`Self::share`], and also counts the connections by the client's prefix if there is a grouping.
     pub async fn search(
         &self,
-        selection: Selection,
+        selection: ConnectionFilter,
         absent: Vec<MemberId>,
         grouping: Option<Grouping>,
-    ) -> Option<(Share, Tally)> {
+    ) -> Option<(Share, PrefixTally)> {
         let (reply, share) = oneshot::channel();
         self.0.try_send(Request { selection, absent, grouping, reply }).ok()?;
         share.await.ok()
@@ -126,7 +128,7 @@ fn searches(batch: Vec<Request>) -> Vec<Search> {
                     absent,
                     grouping,
                     replies: vec![reply],
-                    tally: Tally::default(),
+                    tally: PrefixTally::default(),
                     matched: 0,
                     first,
                 });
@@ -139,7 +141,7 @@ fn searches(batch: Vec<Request>) -> Vec<Search> {
 fn scan(
     local: MemberId,
     visit_slice: &impl Fn(ScanCursor, &mut dyn FnMut(&Record)) -> Option<ScanCursor>,
-    rows: &RowTable,
+    rows: &ScanContext,
     mut searches: Vec<Search>,
 ) {
     let began = Instant::now();
@@ -176,7 +178,7 @@ impl Search {
     fn add(
         &mut self,
         local: MemberId,
-        rows: &RowTable,
+        rows: &ScanContext,
         (identity, source): (Identity, Option<SocketAddr>),
         record: &Record,
         holders: Holders,

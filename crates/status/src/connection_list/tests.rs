@@ -43,7 +43,7 @@ fn scanner(id: u32, scans: &Arc<AtomicUsize>) -> Scanner {
             (0..COUNT).rev().filter(|n| usize::from(n % 2) == cursor.part).for_each(|n| visitor(&record(n)));
             (cursor.part == 0).then_some(ScanCursor { part: 1, position: None })
         },
-        move || RowTable {
+        move || ScanContext {
             has_server_fin: Box::new(|_| false),
             settled_view: Some(7),
             holders: Box::new(holders),
@@ -57,11 +57,11 @@ fn all() -> ConnectionQuery {
     ConnectionQuery { limit: 100, ..ConnectionQuery::default() }
 }
 
-fn select(query: ConnectionQuery) -> Selection {
-    Selection::new(query, &names(), |id| id.0 <= 3).unwrap()
+fn select(query: ConnectionQuery) -> ConnectionFilter {
+    ConnectionFilter::new(query, &names(), |id| id.0 <= 3).unwrap()
 }
 
-async fn reports(selection: &Selection, absent: &[u32]) -> Reports<Share> {
+async fn reports(selection: &ConnectionFilter, absent: &[u32]) -> MemberReplies<Share> {
     let absent: Vec<MemberId> = absent.iter().copied().map(MemberId).collect();
     let mut received = BTreeMap::new();
     for id in (1..=3).map(MemberId).filter(|id| !absent.contains(id)) {
@@ -69,7 +69,7 @@ async fn reports(selection: &Selection, absent: &[u32]) -> Reports<Share> {
         assert!(share.first.len() <= selection.limit as usize);
         received.insert(id, share);
     }
-    Reports {
+    MemberReplies {
         received,
         absent: absent.iter().copied().collect(),
         has_hidden_rows: absent.len() > 1,
@@ -143,7 +143,7 @@ async fn filters_apply_alone_and_together() {
 
 #[test]
 fn unknown_service_or_member_is_refused() {
-    let refusal = |query| Selection::new(query, &names(), |_| false).unwrap_err();
+    let refusal = |query| ConnectionFilter::new(query, &names(), |_| false).unwrap_err();
     let service = ConnectionQuery { service: Some("wbe".into()), ..all() };
     assert!(matches!(refusal(service), Refusal::Unknown("service", _)));
     assert!(matches!(refusal(ConnectionQuery { member: Some(9), ..all() }), Refusal::Unknown("member", _)));

@@ -13,7 +13,7 @@ use phalanx_flow::FlowState;
 use serde::{Deserialize, Serialize};
 
 use super::{Share, WORDING};
-use crate::member_reports::Reports;
+use crate::member_reports::MemberReplies;
 
 /// The most prefixes that a scan counts at a time, in about 10 MB. A flood with forged addresses has one per flow.
 const MAX_COUNTED: usize = 100_000;
@@ -29,13 +29,13 @@ type Counts = [u64; 3];
 
 /// One member's largest prefixes. The order of the fields is the wire format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tally {
+pub struct PrefixTally {
     prefixes: HashMap<IpNet, Counts>,
     /// Prefixes were dropped.
     is_approximate: bool,
 }
 
-impl Tally {
+impl PrefixTally {
     pub(super) fn add(&mut self, client: IpAddr, (ipv4, ipv6): Grouping, state: FlowState) {
         let Ok(prefix) = IpNet::new(client, if client.is_ipv4() { ipv4 } else { ipv6 }) else { return };
         if self.prefixes.len() >= MAX_COUNTED {
@@ -63,7 +63,7 @@ impl Tally {
 }
 
 /// Adds up the members' tallies, and lists the `limit` largest prefixes.
-pub fn top_clients(reports: Reports<(Share, Tally)>, limit: u32) -> TopClients {
+pub fn top_clients(reports: MemberReplies<(Share, PrefixTally)>, limit: u32) -> TopClients {
     let coverage = reports.coverage(&WORDING, |(share, _)| (share.age_ms, share.settled_view));
     let (mut sum, mut connections, mut approximate) = (HashMap::<IpNet, Counts>::new(), 0_u64, false);
     for (share, tally) in reports.received.into_values() {
@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn heavy_client_is_found_in_a_flood_of_forged_addresses() {
-        let mut tally = Tally::default();
+        let mut tally = PrefixTally::default();
         for number in 0..3 * MAX_COUNTED as u32 / 2 {
             tally.add(Ipv4Addr::from_bits(number).into(), (32, 64), FlowState::HalfOpen);
             if number % 1000 == 0 {
@@ -116,7 +116,7 @@ mod tests {
         let share = (Share::default(), tally.finish());
         let received = BTreeMap::from([(MemberId(1), share.clone()), (MemberId(2), share)]);
         let top = top_clients(
-            Reports {
+            MemberReplies {
                 received,
                 absent: BTreeSet::new(),
                 has_hidden_rows: false,

@@ -40,7 +40,7 @@ fn altered(change: impl Fn(&mut MemberView)) -> View {
 }
 
 /// Returns the transitions of successive views, one second apart.
-fn transitions(views: &[&View]) -> Vec<Transition> {
+fn transitions(views: &[&View]) -> Vec<ViewTransition> {
     let (mut departures, start) = (Departures::default(), Instant::now());
     let pairs = (0..).zip(views.windows(2));
     pairs
@@ -56,12 +56,12 @@ fn each_incident_has_one_departure_and_only_a_kept_flow_table_is_a_partition() {
     let suspect = altered(|member| member.liveness = Liveness::Suspect);
     let (leaving, restarted) =
         (altered(|member| member.state = MemberState::Leaving), altered(|member| member.boot = 2));
-    let departure = |is_graceful| Transition::Departure(Departure { member: MemberId(2), is_graceful });
+    let departure = |is_graceful| ViewTransition::Departure(Departure { member: MemberId(2), is_graceful });
     assert_eq!(transitions(&[&up, &suspect, &gone, &restarted]), [departure(false)]);
     assert_eq!(transitions(&[&up, &suspect, &up]), [departure(false)]);
     assert_eq!(transitions(&[&up, &restarted]), [departure(false)]);
     assert_eq!(transitions(&[&up, &leaving, &gone, &up]), [departure(true)]);
-    let returned = Transition::Return(MemberId(2), Duration::from_secs(2));
+    let returned = ViewTransition::Return(MemberId(2), Duration::from_secs(2));
     assert_eq!(transitions(&[&up, &suspect, &gone, &up]), [departure(false), returned]);
 }
 

@@ -4,14 +4,14 @@ fn at(at_ms: u64, kind: EventKind, text: &str) -> Event {
     Event { at_ms, ..event(kind, ChangeLevel::Info, text) }
 }
 
-fn texts(history: &History, kind: EventKind) -> Vec<String> {
+fn texts(history: &EventHistory, kind: EventKind) -> Vec<String> {
     let query = EventQuery { kinds: vec![kind], limit: EventQuery::MAX_LIMIT, ..EventQuery::default() };
     history.select(&query, &[]).into_iter().map(|event| event.text).collect()
 }
 
 #[test]
 fn large_apply_erases_no_earlier_event() {
-    let (history, now) = (History::default(), wall_ms());
+    let (history, now) = (EventHistory::default(), wall_ms());
     history.record(at(now - 2 * BURST_MS, EventKind::Failover, "failover"));
     history.record(at(now - 2 * BURST_MS, EventKind::Backend, "last night"));
     (0..10_000).for_each(|_| history.record(at(now, EventKind::Backend, "new backend")));
@@ -24,7 +24,7 @@ fn large_apply_erases_no_earlier_event() {
 
 #[test]
 fn history_is_bounded_in_size_and_age() {
-    let (history, now) = (History::default(), wall_ms());
+    let (history, now) = (EventHistory::default(), wall_ms());
     history.record(at(now - MAX_AGE_MS - 1, EventKind::Failover, "too old"));
     let count = KEPT_PER_KIND as u64 + 3;
     for number in 1..=count {
@@ -39,7 +39,7 @@ fn history_is_bounded_in_size_and_age() {
 
 #[test]
 fn restored_events_precede_new_ones_and_are_no_changes() {
-    let (history, now) = (History::default(), wall_ms());
+    let (history, now) = (EventHistory::default(), wall_ms());
     history.record(at(now, EventKind::Member, "new"));
     history.restore(vec![at(now - 2, EventKind::Member, "first"), at(now - 1, EventKind::Member, "second")]);
     assert_eq!(texts(&history, EventKind::Member), ["first", "second", "new"]);
@@ -57,7 +57,7 @@ fn event_of_several_members_is_listed_once_and_a_repetition_again() {
 
 #[test]
 fn burst_hides_no_event_of_another_level_or_code() {
-    let history = History::default();
+    let history = EventHistory::default();
     let problem =
         |level, code: &str| Event { code: Some(code.to_owned()), ..event(EventKind::Problem, level, code) };
     (0..500).for_each(|_| history.record(problem(ChangeLevel::Info, "many")));
@@ -97,7 +97,7 @@ fn separate_faults_of_two_members_are_not_one_outage() {
 #[test]
 fn query_selects_a_period_and_the_hosts_of_its_service() {
     let [own, other] = [21, 22].map(|last| IpAddr::from([10, 0, 2, last]));
-    let history = History::default();
+    let history = EventHistory::default();
     let start_ms = wall_ms();
     for (after_ms, text, subject) in [
         (0, "web", Subject::backend("web", own.into())),

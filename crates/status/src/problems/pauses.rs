@@ -14,7 +14,7 @@ const LOSS_WINDOW: Duration = Duration::from_secs(60);
 
 /// The latest pause of a member.
 #[derive(Clone, Copy, Debug)]
-pub struct Pause {
+pub struct LatestPause {
     /// The member, or `None` for this one.
     pub peer: Option<MemberId>,
     /// When this member learned that the pause had ended.
@@ -23,7 +23,7 @@ pub struct Pause {
     pub length: Duration,
 }
 
-impl Pause {
+impl LatestPause {
     /// Returns true if a condition that holds now may only be the effect of this pause.
     pub(super) fn explains(&self, now: Instant, code: Code, subject: &Subject) -> bool {
         let is_own = self.peer.is_none();
@@ -84,7 +84,7 @@ mod tests {
             (Some(2), Code::LinkUnstable, Some(2), 59, true),
             (Some(2), Code::LinkUnstable, Some(2), 60, false),
         ] {
-            let pause = Pause { peer: peer.map(MemberId), ended, length: Duration::from_secs(3) };
+            let pause = LatestPause { peer: peer.map(MemberId), ended, length: Duration::from_secs(3) };
             let subject = about.map(Subject::member).unwrap_or_default();
             let now = ended + Duration::from_secs(seconds);
             assert_eq!(

@@ -160,7 +160,11 @@ fn pause_replaces_the_problems_that_began_with_it_until_they_outlast_it() {
     };
     report(0, &["before"]);
     assert_eq!(report(4, &["before", "during"]), ["before", "during"]);
-    problems.handle_pause(Pause { peer: Some(MemberId(2)), ended: start + SECOND * 5, length: SECOND * 3 });
+    problems.handle_pause(LatestPause {
+        peer: Some(MemberId(2)),
+        ended: start + SECOND * 5,
+        length: SECOND * 3,
+    });
     assert_eq!(report(6, &["before", "during", "after"]), ["before"]);
     assert_eq!(report(14, &["before", "during", "after"]), ["before"]);
     assert_eq!(report(15, &["before", "after"]), ["before", "after"]);
@@ -172,7 +176,7 @@ fn impediment_ignores_the_delays_and_pauses_of_its_problem() {
     let problems = Problems::default();
     let reporter = problems.impeding_reporter(Impediment::HandOffs);
     let (now, impediments) = (Instant::now(), problems.impediments());
-    problems.handle_pause(Pause { peer: None, ended: now, length: Duration::from_secs(1) });
+    problems.handle_pause(LatestPause { peer: None, ended: now, length: Duration::from_secs(1) });
     reporter.report(now, [found(Code::HandOffsBlocked, Severity::Warning, "one peer")]);
     assert!(!impediments.has(Impediment::HandOffs));
     reporter.report(now, [found(Code::HandOffsBlocked, Severity::NotReady, "all peers")]);

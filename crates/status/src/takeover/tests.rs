@@ -1,7 +1,7 @@
 use std::net::Ipv4Addr;
 
 use super::*;
-use crate::{Counts, Report, Reports};
+use crate::{MemberReplies, MemberTotals, WireUsage};
 
 const WEB: ServiceKey =
     ServiceKey { address: IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), port: 80, protocol: 6 };
@@ -40,18 +40,18 @@ impl Cluster {
         self.evaluate(|_| {}).state
     }
 
-    fn evaluate(&self, change: impl FnOnce(&mut Reports<Report>)) -> Takeover {
+    fn evaluate(&self, change: impl FnOnce(&mut MemberReplies<MemberTotals>)) -> Takeover {
         SPEC.evaluate(Some(&self.totals(change)), &[])
     }
 
-    fn totals(&self, change: impl FnOnce(&mut Reports<Report>)) -> ClusterTotals {
-        let report = |monitor: &TakeoverMonitor| Report {
+    fn totals(&self, change: impl FnOnce(&mut MemberReplies<MemberTotals>)) -> ClusterTotals {
+        let report = |monitor: &TakeoverMonitor| MemberTotals {
             settled_view: Some(7),
             takeovers: monitor.observations(),
-            ..Report::default()
+            ..MemberTotals::default()
         };
         let received = (1..).map(MemberId).zip(self.monitors.iter().map(report)).collect();
-        let mut reports = Reports {
+        let mut reports = MemberReplies {
             received,
             absent: BTreeSet::new(),
             has_hidden_rows: false,
@@ -62,7 +62,7 @@ impl Cluster {
     }
 }
 
-fn second(reports: &mut Reports<Report>) -> &mut Report {
+fn second(reports: &mut MemberReplies<MemberTotals>) -> &mut MemberTotals {
     reports.received.get_mut(&MemberId(2)).unwrap()
 }
 
@@ -110,7 +110,7 @@ fn departure_or_restart_of_a_member_restarts_the_quiet_time() {
 fn never_safe_with_a_connection_or_without_every_members_report() {
     let mut cluster = Cluster::receiving(false);
     assert_eq!(cluster.run(60), TakeoverState::Safe);
-    let mut counts = Counts::default();
+    let mut counts = WireUsage::default();
     counts.active = 2;
     let active =
         cluster.evaluate(|reports| second(reports).backends = [((WEB, PREVIOUS.into()), counts)].into());

@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::time::Duration;
 
 use phalanx_integration::{Connection, Site, at, backends, lossless_with_a_third_deviating, site, until};
-use phalanx_lab::{Action, LabOptions};
+use phalanx_lab::{LabAction, LabOptions};
 
 use super::{assert_reports, document, with_catalog};
 
@@ -12,7 +12,7 @@ use super::{assert_reports, document, with_catalog};
 fn random_changes_break_nothing() {
     lossless_with_a_third_deviating(LabOptions {
         duration: Some(Duration::from_secs(1)),
-        ..site(200, &[at(0.2, Action::ChangeCatalog(30))])
+        ..site(200, &[at(0.2, LabAction::ChangeCatalog(30))])
     });
 }
 

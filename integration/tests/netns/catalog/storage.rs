@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{Connection, Site, SiteBuilder, backends, until};
-use phalanx_lab::admin_socket::Edit;
+use phalanx_lab::admin_socket::CatalogEdit;
 use phalanx_lab::bpffs::enter_private_mount_namespace;
 use serde_json::{Value, json};
 
@@ -86,7 +86,8 @@ fn kills_during_writes_lose_nothing_that_was_acknowledged() {
     let mut site = with_catalog(Site::builder(1).api_only());
     let (socket, backend) = (site.member(1).socket(), site.backend_address(1));
     // Each write raises the weight by one.
-    let write = |weight: u64| Edit::put_backend("web", &backend, format!("weight = {weight}")).send(&socket);
+    let write =
+        |weight: u64| CatalogEdit::put_backend("web", &backend, format!("weight = {weight}")).send(&socket);
     let mut weight = 101;
     for kill in 0..KILLS {
         write(weight).expect("a write");

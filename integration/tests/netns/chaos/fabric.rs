@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use phalanx_integration::{at, deviating, lossless, run, site};
-use phalanx_lab::{Action, Event, LabOptions, Report, Topology};
+use phalanx_lab::{LabAction, LabOptions, Report, ScheduledAction, Topology};
 
 /// Longer than a client may wait.
 const FAULT: Duration = Duration::from_secs(5);
 const ADVERTISEMENT_INTERVAL: Duration = Duration::from_secs(8);
 
-fn fabric(then: &[Event]) -> LabOptions {
+fn fabric(then: &[ScheduledAction]) -> LabOptions {
     let options = site(100, &deviating(then));
     LabOptions {
         topology: Topology::Fabric,
@@ -22,9 +22,9 @@ fn fabric(then: &[Event]) -> LabOptions {
 
 fn three_faults() -> LabOptions {
     fabric(&[
-        at(2.0, Action::CutUpstream(2, FAULT)),
-        at(13.0, Action::ShutUplink(1, FAULT)),
-        at(24.0, Action::HangRouter(1, FAULT)),
+        at(2.0, LabAction::CutUpstream(2, FAULT)),
+        at(13.0, LabAction::ShutUplink(1, FAULT)),
+        at(24.0, LabAction::HangRouter(1, FAULT)),
     ])
 }
 
@@ -53,7 +53,7 @@ fn traffic_avoids_a_failed_router_or_uplink_with_frr_on_the_members() {
 
 #[test]
 fn hung_router_fails_the_run_without_bfd() {
-    let report = run(LabOptions { bfd: false, ..fabric(&[at(2.0, Action::HangRouter(1, FAULT))]) });
+    let report = run(LabOptions { bfd: false, ..fabric(&[at(2.0, LabAction::HangRouter(1, FAULT))]) });
     let names_the_fault =
         |problem: &String| problem.contains("after hang router 1 for 5s, and the limit is 3 s");
     assert!(report.problems.iter().any(names_the_fault), "{:?}", report.problems);
@@ -62,7 +62,7 @@ fn hung_router_fails_the_run_without_bfd() {
 /// The drain begins when the interval after the first updates has passed, so that it has to wait a whole one.
 #[test]
 fn site_drain_waits_for_slow_advertisements() {
-    let drain = at(10.0, Action::DrainSite(1, 2 * ADVERTISEMENT_INTERVAL));
+    let drain = at(10.0, LabAction::DrainSite(1, 2 * ADVERTISEMENT_INTERVAL));
     let duration = Some(Duration::from_secs(26));
     let report = lossless(LabOptions { sites: 2, members: 4, duration, ..fabric(&[drain]) });
     let withdrawn_ms = report.events.iter().find_map(|event| event.withdrawn_ms).expect("the traffic moves");

@@ -1,7 +1,7 @@
 //! Tests a cluster whose backends fail their health checks.
 
 use phalanx_integration::{at, run, site};
-use phalanx_lab::{Action, LabOptions, Report};
+use phalanx_lab::{LabAction, LabOptions, Report};
 
 /// Opens 300 connections to three health-checked backends, and disconnects backend 2 after a second. The check timeout
 /// is long, so that the other backends stay healthy on a busy machine.
@@ -9,7 +9,7 @@ fn with_a_backend_cut_off(on_failure: &str) -> Report {
     let checks = format!(
         "[service.health]\nkind = \"tcp\"\ninterval = \"200ms\"\ntimeout = \"1s\"\nfall = 2\non_failure = \"{on_failure}\""
     );
-    let events = [at(1.0, Action::CrashBackend(2))];
+    let events = [at(1.0, LabAction::CrashBackend(2))];
     let report =
         run(LabOptions { service_lines: checks, short_rate: 0, connections: 300, ..site(300, &events) });
     // About a third, depending on the hash.

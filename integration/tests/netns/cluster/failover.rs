@@ -6,7 +6,7 @@ use phalanx_flow::Method;
 use phalanx_integration::{
     at, deviating, lossless_with_a_third_deviating, lossy, site, without_pins, without_replication,
 };
-use phalanx_lab::{Action, LabOptions, Topology};
+use phalanx_lab::{LabAction, LabOptions, Topology};
 
 /// The lab's default number of long-lived connections.
 const CONNECTIONS: u32 = 2000;
@@ -14,7 +14,7 @@ const CONNECTIONS: u32 = 2000;
 const FEWER: u32 = 600;
 
 fn one_of_three_killed() -> LabOptions {
-    site(CONNECTIONS, &deviating(&[at(2.0, Action::Kill(2))]))
+    site(CONNECTIONS, &deviating(&[at(2.0, LabAction::Kill(2))]))
 }
 
 fn routed(options: LabOptions, method: Method) -> LabOptions {
@@ -48,7 +48,7 @@ fn one_of_three_members_killed_breaks_nothing_over_gue() {
 
 /// The second member is killed after the first has been confirmed down (2 s) and its flows have new backups.
 fn two_of_four_killed() -> LabOptions {
-    let events = deviating(&[at(2.0, Action::Kill(2)), at(7.0, Action::Kill(3))]);
+    let events = deviating(&[at(2.0, LabAction::Kill(2)), at(7.0, LabAction::Kill(3))]);
     LabOptions { members: 4, ..site(CONNECTIONS, &events) }
 }
 
@@ -70,7 +70,7 @@ fn two_of_four_members_killed_five_seconds_apart_break_nothing_over_ipip() {
 /// A tenth of the connections lose both their owner and their first backup, and survive only through a second backup.
 /// Two of five is a minority, so the survivors do not wait to rule out that they were partitioned themselves.
 fn two_of_five_killed_at_once(backups: u32) -> LabOptions {
-    let events = deviating(&[at(6.0, Action::Kill(2)), at(6.0, Action::Kill(3))]);
+    let events = deviating(&[at(6.0, LabAction::Kill(2)), at(6.0, LabAction::Kill(3))]);
     let options = site(FEWER, &events);
     LabOptions {
         members: 5,
@@ -98,7 +98,7 @@ fn two_of_five_members_killed_at_once_break_connections_with_one_backup() {
 
 /// The host's links go down too, so it sends nothing, not even ICMP errors.
 fn one_of_three_crashed() -> LabOptions {
-    site(FEWER, &deviating(&[at(2.0, Action::Crash(2))]))
+    site(FEWER, &deviating(&[at(2.0, LabAction::Crash(2))]))
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn host_crash_breaks_nothing() {
 
 fn simultaneous_drain_and_kill() -> LabOptions {
     let moment = 2.0;
-    site(FEWER, &deviating(&[at(moment, Action::DrainBackend(2)), at(moment, Action::Kill(2))]))
+    site(FEWER, &deviating(&[at(moment, LabAction::DrainBackend(2)), at(moment, LabAction::Kill(2))]))
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn simultaneous_drain_and_kill_break_connections_without_replication() {
 
 fn one_stopped_for_five_seconds() -> LabOptions {
     let pause = Duration::from_secs(5);
-    let options = site(FEWER, &deviating(&[at(2.0, Action::Pause(2, pause))]));
+    let options = site(FEWER, &deviating(&[at(2.0, LabAction::Pause(2, pause))]));
     LabOptions { duration: options.duration.map(|duration| duration + pause), ..options }
 }
 
@@ -138,7 +138,7 @@ fn one_restarted_at_once() -> LabOptions {
         // On a busy machine, a restarted member must not give up on its seeds. If it formed its own cluster, it could
         // not ask the others for records, and deviating connections would break.
         cluster_lines: "bootstrap_wait = \"5s\"".to_owned(),
-        ..site(FEWER, &deviating(&[at(2.0, Action::Restart(2))]))
+        ..site(FEWER, &deviating(&[at(2.0, LabAction::Restart(2))]))
     }
 }
 

@@ -6,7 +6,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use phalanx_integration::{SOON, at, configuration, poll_until, site, start_members};
-use phalanx_lab::{Action, Lab, LabOptions, Topology, metrics};
+use phalanx_lab::{Lab, LabAction, LabOptions, Topology, metrics};
 use serde_json::Value;
 
 /// Starts `members` members simultaneously, without traffic and with one spare host.
@@ -19,7 +19,7 @@ fn start(members: u32, topology: Topology) -> (Lab, tempfile::TempDir) {
         connections: 0,
         keep: Some(keep.path().to_owned()),
         // This event never fires. It makes the lab create a spare member host.
-        ..site(0, &[at(3600.0, Action::Join(None))])
+        ..site(0, &[at(3600.0, LabAction::Join(None))])
     };
     let mut lab = Lab::new(options).expect("a site");
     start_members(&mut lab);
@@ -76,7 +76,7 @@ fn simultaneously_started_members_form_one_cluster() {
 fn wait_reason(from: &str, to: &str) -> String {
     let (mut lab, keep) = start(3, Topology::Lan);
     configuration(keep.path(), 4, from, to);
-    lab.carry_out(Action::Join(Some(4))).expect("start");
+    lab.carry_out(LabAction::Join(Some(4))).expect("start");
     let health = |lab: &Lab| metrics::get(&lab.world().members[3].netns, "/healthz").ok();
     let reports_reason = |lab: &Lab| {
         health(lab)
@@ -96,7 +96,7 @@ fn wait_reason(from: &str, to: &str) -> String {
 fn refused(from: &str, to: &str) -> String {
     let (mut lab, keep) = start(3, Topology::Lan);
     configuration(keep.path(), 4, from, to);
-    lab.carry_out(Action::Join(Some(4))).expect("start");
+    lab.carry_out(LabAction::Join(Some(4))).expect("start");
     poll_until(&mut lab, SOON, "a refusal", |lab| !lab.problems().is_empty());
     let response = lab.problems()[0].clone();
     println!("{response}");
@@ -128,7 +128,7 @@ fn joiner_with_duplicate_id_is_refused() {
 fn joiner_with_different_backends_is_admitted_with_a_warning() {
     let (mut lab, keep) = start(3, Topology::Lan);
     configuration(keep.path(), 4, "10.0.1.103", "10.0.1.104");
-    lab.carry_out(Action::Join(Some(4))).expect("start");
+    lab.carry_out(LabAction::Join(Some(4))).expect("start");
     poll_until(&mut lab, SOON, "four members", |lab| agree(lab, 4));
     let warns = |lab: &Lab| {
         let response = members_response(lab, 1).expect("an answer");
@@ -148,7 +148,7 @@ fn joiner_with_different_key_is_ignored_and_counted() {
     let key = keep.path().join("other.key");
     phalanx_config::keys::generate(&key).expect("a key");
     configuration(keep.path(), 4, "cluster.key", "other.key");
-    lab.carry_out(Action::Join(Some(4))).expect("start");
+    lab.carry_out(LabAction::Join(Some(4))).expect("start");
     poll_until(&mut lab, SOON, "foreign datagrams", |lab| {
         sample(lab, 1, "phalanx_gossip_dropped_total{reason=\"foreign\"}") > before
     });
@@ -199,12 +199,12 @@ fn invalid_reload_is_refused_and_keeps_the_old_configuration() {
     let reloads =
         |lab: &Lab, result: &str| sample(lab, 1, &format!("phalanx_reloads_total{{result=\"{result}\"}}"));
     configuration(keep.path(), 1, "weight = 100", "weight = -1");
-    lab.carry_out(Action::Reload(Some(1))).expect("SIGHUP");
+    lab.carry_out(LabAction::Reload(Some(1))).expect("SIGHUP");
     poll_until(&mut lab, Duration::from_secs(5), "a refused reload", |lab| reloads(lab, "refused") > 0.5);
     assert!(reloads(&lab, "done") < 0.5);
     assert!(agree(&lab, 3));
     configuration(keep.path(), 1, "weight = -1", "weight = 50");
-    lab.carry_out(Action::Reload(Some(1))).expect("SIGHUP");
+    lab.carry_out(LabAction::Reload(Some(1))).expect("SIGHUP");
     poll_until(&mut lab, Duration::from_secs(10), "a reload", |lab| reloads(lab, "done") > 0.5);
     poll_until(&mut lab, Duration::from_secs(10), "half the weight everywhere", |lab| {
         (1..=3).all(|number| {

@@ -6,7 +6,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use phalanx_integration::{FLOWS, SMALL_TABLE, Site, answers, at, deviating, lossless, run, site, until};
-use phalanx_lab::{Action, LabOptions};
+use phalanx_lab::{LabAction, LabOptions};
 
 const CONNECTIONS: u32 = 2200;
 /// The minimum allowed value. It is less than the two thirds of the connections that each member holds.
@@ -16,7 +16,7 @@ const MAX_FLOWS: &str = "max_flows = 1024";
 fn full_flow_table_falls_back_to_hashed_backend_and_is_counted() {
     let full = lossless(LabOptions {
         forwarder_lines: MAX_FLOWS.to_owned(),
-        ..site(CONNECTIONS, &[at(1.0, Action::Kill(2))])
+        ..site(CONNECTIONS, &[at(1.0, LabAction::Kill(2))])
     });
     assert!(full.table_full > 0, "the table was never full: {full}");
     // Negative control: no flow is counted as unrecorded if the flow table has room.

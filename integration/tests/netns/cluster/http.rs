@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_integration::{KillOnDrop, at, site, start_members};
 use phalanx_lab::netns::Netns;
-use phalanx_lab::{Action, Lab, LabOptions};
+use phalanx_lab::{Lab, LabAction, LabOptions};
 use serde_json::Value;
 
 /// The size of the file that wrk fetches: more than one TCP window.
@@ -206,10 +206,10 @@ fn killed() -> LabOptions {
     site(
         0,
         &[
-            at(2.0, Action::AddBackend(None)),
-            at(2.1, Action::AddBackend(None)),
-            at(2.2, Action::DrainBackend(1)),
-            at(4.0, Action::Kill(2)),
+            at(2.0, LabAction::AddBackend(None)),
+            at(2.1, LabAction::AddBackend(None)),
+            at(2.2, LabAction::DrainBackend(1)),
+            at(4.0, LabAction::Kill(2)),
         ],
     )
 }

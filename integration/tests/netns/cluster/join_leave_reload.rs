@@ -3,12 +3,12 @@
 use phalanx_integration::{
     at, deviating, lossless_with_a_third_deviating, lossy, site, without_pins, without_replication,
 };
-use phalanx_lab::{Action, LabOptions, Topology};
+use phalanx_lab::{LabAction, LabOptions, Topology};
 
 const CONNECTIONS: u32 = 600;
 
 fn join_one() -> LabOptions {
-    site(CONNECTIONS, &deviating(&[at(2.0, Action::Join(None))]))
+    site(CONNECTIONS, &deviating(&[at(2.0, LabAction::Join(None))]))
 }
 
 #[test]
@@ -19,7 +19,7 @@ fn join_breaks_nothing() {
 /// Kills a member soon after a join. This shows that the new member has received its records, and does not just hand
 /// packets to their previous holders.
 fn join_and_kill() -> LabOptions {
-    site(CONNECTIONS, &deviating(&[at(2.0, Action::Join(None)), at(7.0, Action::Kill(1))]))
+    site(CONNECTIONS, &deviating(&[at(2.0, LabAction::Join(None)), at(7.0, LabAction::Kill(1))]))
 }
 
 #[test]
@@ -33,7 +33,7 @@ fn kill_after_join_breaks_connections_without_replication() {
 }
 
 fn leave_one() -> LabOptions {
-    site(CONNECTIONS, &deviating(&[at(2.0, Action::Leave(2))]))
+    site(CONNECTIONS, &deviating(&[at(2.0, LabAction::Leave(2))]))
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn upgrade() -> LabOptions {
         // On a busy machine, a restarted member must not give up on its seeds. If it formed its own cluster, it could
         // not ask the others for records, and deviating connections would break.
         cluster_lines: "bootstrap_wait = \"5s\"".to_owned(),
-        ..site(CONNECTIONS, &deviating(&[at(2.0, Action::Upgrade(None))]))
+        ..site(CONNECTIONS, &deviating(&[at(2.0, LabAction::Upgrade(None))]))
     }
 }
 
@@ -58,10 +58,10 @@ fn rolling_upgrade_breaks_connections_without_replication() {
 #[test]
 fn join_leave_kill_and_rejoin_break_nothing() {
     let events = deviating(&[
-        at(2.0, Action::Join(None)),
-        at(6.0, Action::Leave(1)),
-        at(10.0, Action::Kill(2)),
-        at(15.0, Action::Join(Some(1))),
+        at(2.0, LabAction::Join(None)),
+        at(6.0, LabAction::Leave(1)),
+        at(10.0, LabAction::Kill(2)),
+        at(15.0, LabAction::Join(Some(1))),
     ]);
     lossless_with_a_third_deviating(site(CONNECTIONS, &events));
 }

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use phalanx_flow::Method;
 use phalanx_integration::{at, deviating, lossless_with_a_third_deviating, lossy, site, without_replication};
-use phalanx_lab::{Action, LabOptions, Report, Topology};
+use phalanx_lab::{LabAction, LabOptions, Report, Topology};
 
 const CONNECTIONS: u32 = 600;
 
 fn killed() -> LabOptions {
-    site(CONNECTIONS, &deviating(&[at(2.0, Action::Kill(2))]))
+    site(CONNECTIONS, &deviating(&[at(2.0, LabAction::Kill(2))]))
 }
 
 fn routed(method: Method, options: LabOptions) -> LabOptions {
@@ -24,7 +24,7 @@ fn uploads() -> LabOptions {
         interval: Duration::from_millis(100),
         // Short connections rarely deviate. Keep them few, so that the deviating share reliably exceeds a third.
         short_rate: 10,
-        ..site(200, &deviating(&[at(1.5, Action::Kill(2))]))
+        ..site(200, &deviating(&[at(1.5, LabAction::Kill(2))]))
     }
 }
 
@@ -107,7 +107,7 @@ fn caches_reduce_hand_offs_and_break_nothing() {
         cache: cache.to_owned(),
         short_rate: 10,
         interval: Duration::from_millis(100),
-        ..site(200, &deviating(&[at(2.0, Action::Kill(2))]))
+        ..site(200, &deviating(&[at(2.0, LabAction::Kill(2))]))
     };
     let without = lossless_with_a_third_deviating(options("off"));
     assert_eq!(without.verdicts.get("cache_hit"), None);
@@ -125,10 +125,10 @@ fn caches_reduce_hand_offs_and_break_nothing() {
 /// With two members, each is the backup of the other's flows. All packets enter at member 2.
 fn enter_by_the_backup(interval: Duration) -> LabOptions {
     let events = deviating(&[
-        at(1.0, Action::Enter(Some(2))),
+        at(1.0, LabAction::Enter(Some(2))),
         // After four idle timeouts, only member 1 is left to provide the records, as either owner or backup.
-        at(9.0, Action::Kill(2)),
-        at(9.0, Action::Enter(None)),
+        at(9.0, LabAction::Kill(2)),
+        at(9.0, LabAction::Enter(None)),
     ]);
     LabOptions {
         members: 2,

@@ -7,7 +7,7 @@ use phalanx_integration::{
     PrintLogsOnPanic, SOON, configuration, forwarder, ip, poll_until, program, site, start_members, stdout_of,
 };
 use phalanx_lab::network::CLIENT_INTERFACE;
-use phalanx_lab::{Action, Lab, LabOptions, Mistake, Topology, metrics};
+use phalanx_lab::{Lab, LabAction, LabOptions, Mistake, Topology, metrics};
 use tempfile::TempDir;
 
 /// How long a mistake lasts: three times `cluster.bootstrap_wait`. The lab then checks that the member is not ready.
@@ -53,7 +53,7 @@ impl Pair {
     /// Restarts member 2 with a mistake, and waits until it names the cause. Returns how long the mistake lasts.
     fn restart_with(&mut self, mistake: Mistake, cause: &str) -> Duration {
         let length = if forwarder().is_in_kernel() { UNCORRECTED + VERIFICATION } else { UNCORRECTED };
-        self.lab.carry_out(Action::RestartWith(mistake, 2, length)).expect("a restart");
+        self.lab.carry_out(LabAction::RestartWith(mistake, 2, length)).expect("a restart");
         self.await_health(length, 503, cause);
         length
     }
@@ -66,14 +66,14 @@ impl Pair {
     /// Kills both members, runs `meanwhile`, and starts member 2, which must become ready.
     fn assert_starts_alone(mut self, meanwhile: impl FnOnce(&Lab)) {
         for id in [1, 2] {
-            self.lab.carry_out(Action::Kill(id)).expect("a kill");
+            self.lab.carry_out(LabAction::Kill(id)).expect("a kill");
         }
         poll_until(&mut self.lab, SOON, "the router has removed its route", |lab| {
             let world = lab.world();
             ip(&world.router, &format!("route show exact {}", world.service())).is_empty()
         });
         meanwhile(&self.lab);
-        self.lab.carry_out(Action::Join(Some(2))).expect("a start");
+        self.lab.carry_out(LabAction::Join(Some(2))).expect("a start");
         self.await_health(STARTS_ALONE, 200, "");
     }
 }

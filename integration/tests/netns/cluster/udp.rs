@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use phalanx_flow::Method;
 use phalanx_integration::{at, site, start_members, without_replication};
-use phalanx_lab::{Action, Lab, LabOptions};
+use phalanx_lab::{Lab, LabAction, LabOptions};
 
 const CLIENTS: usize = 300;
 /// The time between a client's datagrams. [`ROUNDS`] of them are sent before and after each event.
@@ -82,7 +82,7 @@ fn run(vary: impl FnOnce(LabOptions) -> LabOptions) -> Outcome {
         udp: true,
         traffic: false,
         // These events never fire. They make the lab create two spare backend hosts.
-        ..site(0, &[at(3600.0, Action::AddBackend(None)), at(3600.0, Action::AddBackend(None))])
+        ..site(0, &[at(3600.0, LabAction::AddBackend(None)), at(3600.0, LabAction::AddBackend(None))])
     }))
     .expect("a site");
     let stop = Arc::new(AtomicBool::new(false));
@@ -103,12 +103,12 @@ fn run(vary: impl FnOnce(LabOptions) -> LabOptions) -> Outcome {
     };
     rounds(&mut lab, &mut clients, ROUNDS);
     let on_drained = clients.iter().filter(|client| client.first == Some(1)).count();
-    for action in [Action::AddBackend(None), Action::AddBackend(None), Action::DrainBackend(1)] {
+    for action in [LabAction::AddBackend(None), LabAction::AddBackend(None), LabAction::DrainBackend(1)] {
         lab.carry_out(action).expect("done");
         rounds(&mut lab, &mut clients, ROUNDS);
     }
     let gateway = lab.options().uses_nat().then(|| lab.world().gateway_member().expect("a neighbour table"));
-    lab.carry_out(Action::Kill(gateway.map_or(2, |member| member.expect("a gateway")))).expect("killed");
+    lab.carry_out(LabAction::Kill(gateway.map_or(2, |member| member.expect("a gateway")))).expect("killed");
     let last = rounds(&mut lab, &mut clients, ROUNDS_AFTER_DEATH);
     stop.store(true, Ordering::Relaxed);
     servers.into_iter().for_each(|server| server.join().expect("a server"));

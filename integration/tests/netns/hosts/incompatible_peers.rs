@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use phalanx_integration::{at, configuration, poll_until, site, start_members};
-use phalanx_lab::{Action, Lab, LabOptions, metrics};
+use phalanx_lab::{Lab, LabAction, LabOptions, metrics};
 use serde_json::Value;
 
 /// A generous timeout, because the machine may be busy.
@@ -18,7 +18,7 @@ fn cluster(members: u32) -> (Lab, tempfile::TempDir) {
         connections: 0,
         keep: Some(keep.path().to_owned()),
         // This event never fires. It makes the lab create a spare member host.
-        ..site(0, &[at(3600.0, Action::Join(None))])
+        ..site(0, &[at(3600.0, LabAction::Join(None))])
     };
     let mut lab = Lab::new(options).expect("a site");
     start_members(&mut lab);
@@ -53,7 +53,7 @@ fn members_with_different_keys_name_each_other_in_a_warning() {
     let (mut lab, keep) = cluster(1);
     phalanx_config::keys::generate(&keep.path().join("other.key")).expect("a key");
     configuration(keep.path(), 2, "cluster.key", "other.key");
-    lab.carry_out(Action::Join(Some(2))).expect("start");
+    lab.carry_out(LabAction::Join(Some(2))).expect("start");
     let (first, second) = (address(&lab, 1), address(&lab, 2));
     poll_until(&mut lab, SOON, "a warning on both sides", |lab| {
         warns(lab, 1, &[&second, "different cluster key"])
@@ -67,7 +67,7 @@ fn members_with_different_keys_name_each_other_in_a_warning() {
 fn duplicate_id_is_refused_by_the_member_that_has_it() {
     let (mut lab, keep) = cluster(1);
     configuration(keep.path(), 2, "id = 2", "id = 1");
-    lab.carry_out(Action::Join(Some(2))).expect("start");
+    lab.carry_out(LabAction::Join(Some(2))).expect("start");
     poll_until(&mut lab, SOON, "a refusal", |lab| !lab.problems().is_empty());
     let response = lab.problems()[0].clone();
     assert!(
@@ -81,14 +81,14 @@ fn duplicate_id_is_refused_by_the_member_that_has_it() {
 fn member_with_different_services_joins_and_both_sides_warn() {
     let (mut lab, keep) = cluster(2);
     configuration(keep.path(), 3, "port = 80", "port = 8080");
-    lab.carry_out(Action::Join(Some(3))).expect("start");
+    lab.carry_out(LabAction::Join(Some(3))).expect("start");
     poll_until(&mut lab, SOON, "three members", |lab| (1..=3).all(|number| active(lab, number) == 3));
     poll_until(&mut lab, SOON, "a warning on both sides", |lab| {
         warns(lab, 1, &["services of member 3 on VIP", "drops"]) && warns(lab, 3, &["services of member 1"])
     });
     for number in 1..=2 {
         configuration(keep.path(), number, "port = 80", "port = 8080");
-        lab.carry_out(Action::Reload(Some(number))).expect("SIGHUP");
+        lab.carry_out(LabAction::Reload(Some(number))).expect("SIGHUP");
     }
     poll_until(&mut lab, SOON, "no warning", |lab| {
         (1..=3).all(|number| !warns(lab, number, &["services of"]))

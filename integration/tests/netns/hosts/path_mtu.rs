@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use phalanx_flow::Method;
 use phalanx_integration::{configuration, poll_until, site, start_members};
 use phalanx_lab::network::{Host, filter_icmp};
-use phalanx_lab::{Action, Lab, LabOptions, Topology};
+use phalanx_lab::{Lab, LabAction, LabOptions, Topology};
 use tempfile::TempDir;
 
 /// The members' MTU, which leaves room for any tunnel.
@@ -108,7 +108,7 @@ fn start_over_v6(options: LabOptions) -> (Lab, TcpListener, TempDir) {
         configuration(directory.path(), 1, &line(v4), &line(v6));
     }
     configuration(directory.path(), 1, &format!("seeds = [\"{}\"]", own[0]), "seeds = []");
-    lab.carry_out(Action::Restart(1)).expect("restart");
+    lab.carry_out(LabAction::Restart(1)).expect("restart");
     // Until the new daemon is active, the XDP program keeps using the previous daemon's plan.
     poll_until(&mut lab, START_TIMEOUT, "the member is back", |_| {
         let log = std::fs::read_to_string(directory.path().join("member1.log")).unwrap_or_default();
@@ -161,7 +161,7 @@ fn uploads_are_handed_off_over_a_small_mtu() {
         ..options(Method::IpIp, false)
     });
     set_link_mtu(&lab, &lab.world().members[1], 1400);
-    lab.carry_out(Action::Enter(Some(1))).expect("enter");
+    lab.carry_out(LabAction::Enter(Some(1))).expect("enter");
     for _ in 0..6 {
         assert!(uploads(&mut lab, &server, TIMEOUT), "it hangs");
     }
@@ -218,7 +218,7 @@ fn udp_flows_leave_a_removed_backend_but_not_a_drained_one() {
     let on_first = before.iter().filter(|number| **number == 1).count();
     assert!(on_first > 5 && on_first < 35, "{before:?}");
     assert!(!before.contains(&0), "{before:?}");
-    lab.carry_out(Action::DrainBackend(1)).expect("drain");
+    lab.carry_out(LabAction::DrainBackend(1)).expect("drain");
     std::thread::sleep(Duration::from_secs(1));
     assert_eq!(ask(), before, "a backend that drains keeps what it has");
     for member in [1, 2] {
@@ -231,7 +231,7 @@ fn udp_flows_leave_a_removed_backend_but_not_a_drained_one() {
         let section = format!("\n[[{}", section.expect("the backend"));
         configuration(directory.path(), member, &section, "\n");
     }
-    lab.carry_out(Action::Reload(None)).expect("reload");
+    lab.carry_out(LabAction::Reload(None)).expect("reload");
     poll_until(&mut lab, TIMEOUT, "datagrams leave the backend that was removed", |_| {
         ask().iter().all(|number| *number == 2)
     });

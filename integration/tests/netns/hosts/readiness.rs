@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use phalanx_integration::{configuration, poll_until, site, start_members};
-use phalanx_lab::{Action, Lab, LabOptions, metrics};
+use phalanx_lab::{Lab, LabAction, LabOptions, metrics};
 use phalanx_linux::{Mac, Route, RouteKind};
 use serde_json::Value;
 
@@ -163,7 +163,7 @@ fn dead_backend_does_not_affect_safe_to_lose() {
     let keep = tempfile::tempdir().expect("a directory");
     let (mut lab, _servers) = build(2, keep.path(), "");
     let dead = lab.world().backends[1].v4;
-    lab.carry_out(Action::CrashBackend(2)).expect("cut off");
+    lab.carry_out(LabAction::CrashBackend(2)).expect("cut off");
     start_members(&mut lab);
     let has_checkpoint = |lab: &Lab, number| {
         response(lab, number, "/healthz").is_some_and(|(_, health)| {
@@ -193,7 +193,7 @@ fn reload_ignores_settings_that_need_a_restart() {
     let address = lab.world().members[0].v4;
     let other: IpAddr = "10.0.1.250".parse().expect("an address");
     configuration(keep.path(), 1, &format!("address = \"{address}\""), &format!("address = \"{other}\""));
-    lab.carry_out(Action::Reload(Some(1))).expect("a reload");
+    lab.carry_out(LabAction::Reload(Some(1))).expect("a reload");
     poll_until(&mut lab, SOON, "a reload", |lab| counted(lab, "phalanx_reloads_total") > 0.0);
     let before = good(&lab);
     poll_until(&mut lab, SOON, "more good checks", |lab| good(lab) > before + 10.0);

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use phalanx_flow::Method;
 use phalanx_integration::{PrintLogsOnPanic, configuration, output, poll_until, program, text};
-use phalanx_lab::{Action, Lab, LabOptions};
+use phalanx_lab::{Lab, LabAction, LabOptions};
 use phalanx_linux::{Address, Route};
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -48,7 +48,7 @@ fn source_follows_the_route(method: Method, backend_is_ipv6: bool) {
     let line = |address: IpAddr| format!("address = \"{address}\"");
     configuration(directory.path(), 1, &line(changed.v4), &line(changed.v6));
     configuration(directory.path(), 1, &format!("seeds = [\"{}\"]", member.v4), "seeds = []");
-    lab.carry_out(Action::Restart(1)).expect("restart");
+    lab.carry_out(LabAction::Restart(1)).expect("restart");
     poll_until(&mut lab, START_TIMEOUT, "the member is back", |_| {
         log().matches("this member is active").count() == 2
     });

@@ -10,7 +10,7 @@ use phalanx_forwarder::ForwarderKind;
 use phalanx_forwarder_xdp::attach_pass;
 use phalanx_integration::{at, lossless, open_directory, poll_until, site};
 use phalanx_lab::network::{Host, INTERFACE};
-use phalanx_lab::{Action, Lab, LabOptions, Topology, metrics};
+use phalanx_lab::{Lab, LabAction, LabOptions, Topology, metrics};
 use phalanx_linux::{NextHop, Route, Veth, merge_received};
 
 use super::interfaces::{TIMEOUT, recreate_interface, remove, until_it_serves, until_not_ready_because};
@@ -90,7 +90,7 @@ fn fragmented_hand_offs_are_delivered() {
         short_rate: 0,
         // With a cache, the entry member would soon stop handing packets off.
         cache: "off".to_owned(),
-        ..site(20, &[at(0.1, Action::Enter(Some(2)))])
+        ..site(20, &[at(0.1, LabAction::Enter(Some(2)))])
     }));
     assert!(report.bytes > 10 << 20, "{} bytes are too few for uploads", report.bytes);
     assert!(
@@ -226,7 +226,7 @@ fn program_is_reattached_to_a_recreated_interface() {
 fn member_is_not_ready_while_another_program_is_attached() {
     let (mut lab, _server) = start(site(0, &[]), |_| ());
     // Pause the member, or it would attach its own program to the new interface first.
-    lab.carry_out(Action::Pause(1, Duration::from_secs(1))).expect("SIGSTOP");
+    lab.carry_out(LabAction::Pause(1, Duration::from_secs(1))).expect("SIGSTOP");
     let mac = remove(&lab);
     recreate_interface(&lab, mac);
     let netns = &lab.world().members[0].netns;

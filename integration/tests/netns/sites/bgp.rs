@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use phalanx_integration::{at, lossless};
-use phalanx_lab::{Action, LabOptions, Report, Topology, scenario};
+use phalanx_lab::{LabAction, LabOptions, Report, Topology, scenario};
 
-fn announced(count: u32, then: &[phalanx_lab::Event]) -> LabOptions {
+fn announced(count: u32, then: &[phalanx_lab::ScheduledAction]) -> LabOptions {
     LabOptions { topology: Topology::Bgp, ..super::sites(count, then) }
 }
 
 #[test]
 fn clients_of_a_crashed_site_enter_at_another() {
-    let report = lossless(announced(3, &[at(2.0, Action::CrashSite(1))]));
+    let report = lossless(announced(3, &[at(2.0, LabAction::CrashSite(1))]));
     assert!(
         report.crossings().expect("several sites") > 0.1,
         "the crashed site's clients must cross to another site"
@@ -20,12 +20,12 @@ fn clients_of_a_crashed_site_enter_at_another() {
 
 #[test]
 fn partitioned_sites_serve_their_own_clients() {
-    lossless(announced(2, &[at(2.0, Action::CutSite(1, Duration::from_secs(3)))]));
+    lossless(announced(2, &[at(2.0, LabAction::CutSite(1, Duration::from_secs(3)))]));
 }
 
 #[test]
 fn reserve_site_takes_over_from_a_crashed_site() {
-    let options = announced(2, &[at(3.0, Action::CrashSite(1))]);
+    let options = announced(2, &[at(3.0, LabAction::CrashSite(1))]);
     lossless(LabOptions { reserve_site: Some(2), ..options });
 }
 
@@ -47,7 +47,7 @@ fn five_faults_break_nothing() {
 #[test]
 fn route_table_follows_a_site_drain_but_not_a_hung_member() {
     let length = Duration::from_secs(3);
-    let events = [at(2.0, Action::DrainSite(1, length)), at(9.0, Action::Pause(2, length))];
+    let events = [at(2.0, LabAction::DrainSite(1, length)), at(9.0, LabAction::Pause(2, length))];
     let report = lossless(LabOptions { member_bird: true, ..announced(2, &events) });
     assert!(withdrawn_ms(&report, "drain site").is_some());
     // A member that resumes withdraws its routes until it has joined again.

@@ -3,7 +3,7 @@
 use std::net::UdpSocket;
 
 use phalanx_integration::{SOON, poll_until, start_members, until};
-use phalanx_lab::{Action, Lab, LabOptions, metrics};
+use phalanx_lab::{Lab, LabAction, LabOptions, metrics};
 use serde_json::Value;
 
 const SOCKETS: u64 = 40;
@@ -26,7 +26,7 @@ fn crossings_are_counted() {
     let options = LabOptions { traffic: false, udp: true, backends: 2, ..super::sites(2, &[]) };
     let mut lab = Lab::new(options).expect("a lab");
     start_members(&mut lab);
-    lab.carry_out(Action::DrainBackend(1)).expect("a reload");
+    lab.carry_out(LabAction::DrainBackend(1)).expect("a reload");
     poll_until(&mut lab, SOON, "all members know of the drain", |lab| {
         lab.world().members.iter().all(|host| {
             let json: Option<Value> = metrics::ask(&host.netns, "/v1/services");

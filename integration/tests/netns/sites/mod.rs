@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use phalanx_integration::{at, lossless, lossy, site, without_replication};
-use phalanx_lab::{Action, Event, LabOptions, OwnerSite, Topology};
+use phalanx_lab::{LabAction, LabOptions, OwnerSite, ScheduledAction, Topology};
 
 mod bgp;
 mod cross_site_counters;
@@ -13,8 +13,8 @@ mod wireguard;
 /// The one-way delay between sites.
 const DELAY: Duration = Duration::from_millis(20);
 
-fn sites(count: u32, then: &[Event]) -> LabOptions {
-    let mut events = vec![at(0.3, Action::AddBackend(None)), at(0.6, Action::DrainBackend(1))];
+fn sites(count: u32, then: &[ScheduledAction]) -> LabOptions {
+    let mut events = vec![at(0.3, LabAction::AddBackend(None)), at(0.6, LabAction::DrainBackend(1))];
     events.extend_from_slice(then);
     LabOptions {
         topology: Topology::Routed,
@@ -29,11 +29,11 @@ fn sites(count: u32, then: &[Event]) -> LabOptions {
 fn reroutes_partitions_and_a_site_crash_break_nothing() {
     let length = Duration::from_secs(2);
     let events = [
-        at(1.0, Action::Reroute(1, length)),
-        at(4.0, Action::CutSite(2, length)),
-        at(9.0, Action::Reroute(1, length)),
-        at(12.0, Action::MuteSite(2, length)),
-        at(17.0, Action::CrashSite(3)),
+        at(1.0, LabAction::Reroute(1, length)),
+        at(4.0, LabAction::CutSite(2, length)),
+        at(9.0, LabAction::Reroute(1, length)),
+        at(12.0, LabAction::MuteSite(2, length)),
+        at(17.0, LabAction::CrashSite(3)),
     ];
     let report = lossless(LabOptions { duration: Some(Duration::from_secs(24)), ..sites(3, &events) });
     let stall = |what: &str| {
@@ -90,7 +90,7 @@ fn packets_return_to_their_site_after_an_idle_period() {
 
 #[test]
 fn wan_loss_stalls_rerouted_connections_but_breaks_none() {
-    let options = sites(2, &[at(1.0, Action::Reroute(1, Duration::from_secs(3)))]);
+    let options = sites(2, &[at(1.0, LabAction::Reroute(1, Duration::from_secs(3)))]);
     let report = lossless(LabOptions { site_loss: 3, duration: Some(Duration::from_secs(5)), ..options });
     let rerouted = report.events.iter().find(|event| event.what.starts_with("reroute")).expect("the event");
     // Linux's minimum retransmission timeout is 200 ms.
@@ -99,20 +99,21 @@ fn wan_loss_stalls_rerouted_connections_but_breaks_none() {
 
 #[test]
 fn site_crash_breaks_nothing() {
-    let options = sites(2, &[at(2.0, Action::CrashSite(2))]);
+    let options = sites(2, &[at(2.0, LabAction::CrashSite(2))]);
     lossless(LabOptions { duration: Some(Duration::from_secs(10)), ..options });
 }
 
 #[test]
 fn site_crash_breaks_connections_without_replication() {
-    lossy(without_replication(sites(2, &[at(2.0, Action::CrashSite(2))])));
+    lossy(without_replication(sites(2, &[at(2.0, LabAction::CrashSite(2))])));
 }
 
 /// The negative control is `"entry"`, whose backups are at the other site.
 #[test]
 fn local_sites_send_no_packet_to_each_other_through_a_crash_and_a_cut() {
     let crossings = |owner_site| {
-        let events = vec![at(1.0, Action::Crash(1)), at(4.0, Action::CutSite(2, Duration::from_secs(3)))];
+        let events =
+            vec![at(1.0, LabAction::Crash(1)), at(4.0, LabAction::CutSite(2, Duration::from_secs(3)))];
         let duration = Some(Duration::from_secs(10));
         lossless(LabOptions { owner_site, events, duration, ..sites(2, &[]) })
             .crossings()

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use phalanx_integration::{Site, until};
 use phalanx_lab::metrics::ADMIN;
-use phalanx_lab::traffic::{Traffic, TrafficOptions};
+use phalanx_lab::traffic::{LabTraffic, TrafficOptions};
 
 /// The number of members, and of backends.
 pub(super) const COUNT: u32 = 2;
@@ -14,10 +14,10 @@ pub(super) const COUNT: u32 = 2;
 const CONNECTIONS: u32 = 50;
 
 /// Starts a site with continuous traffic. `admin_lines` returns further `[admin]` settings for the last member.
-pub(super) fn start(admin_lines: impl Fn(&Site) -> String) -> (Site, Traffic) {
+pub(super) fn start(admin_lines: impl Fn(&Site) -> String) -> (Site, LabTraffic) {
     let mut site = Site::builder(COUNT).api_only().backends(COUNT).build();
     site.file.service_lines = "[service.health]\nkind = \"http\"\npath = \"/\"\ninterval = \"1s\"".to_owned();
-    let mut traffic = Traffic::new(site.world.listeners().expect("servers")).expect("traffic");
+    let mut traffic = LabTraffic::new(site.world.listeners().expect("servers")).expect("traffic");
     for id in site.ids() {
         // Replace the loopback listener with one that is reachable from other hosts.
         let more = if id == COUNT { admin_lines(&site) } else { String::new() };
@@ -52,6 +52,6 @@ pub(super) fn start(admin_lines: impl Fn(&Site) -> String) -> (Site, Traffic) {
 }
 
 /// Stops the traffic and asserts that no connection broke.
-pub(super) fn finish(traffic: Traffic) {
+pub(super) fn finish(traffic: LabTraffic) {
     assert_eq!(traffic.join().expect("the end of the traffic").counts().broken, 0, "broken connections");
 }

@@ -5,12 +5,12 @@ use phalanx_integration::{
     assert_every_member_was_upgraded, at, deviating, lossless_with_a_third_deviating, site,
 };
 use phalanx_lab::network::Topology;
-use phalanx_lab::{Action, LabOptions};
+use phalanx_lab::{LabAction, LabOptions};
 
 use super::previous;
 
 fn there_and_back() -> LabOptions {
-    let events = [at(2.0, Action::Upgrade(None)), at(3.0, Action::Downgrade(None))];
+    let events = [at(2.0, LabAction::Upgrade(None)), at(3.0, LabAction::Downgrade(None))];
     LabOptions { upgrade_from: Some(previous()), catalog: true, idle: 100, ..site(400, &deviating(&events)) }
 }
 

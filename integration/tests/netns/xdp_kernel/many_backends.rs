@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use phalanx_flow::{BackendId, BackendIndex, BackendList, Method, RankedBackend, flow_hash};
-use phalanx_forwarder::{MAX_XDP_BACKENDS, Plan, PlanBackend, PlanService, Route, Slots};
+use phalanx_forwarder::{MAX_XDP_BACKENDS, Plan, PlanBackend, PlanService, Slots, TrafficKey};
 
 use super::*;
 
@@ -45,7 +45,7 @@ fn assert_forwards(site: &VethForwarder, plan: &Plan, service: &PlanService, ind
         service.slots.get(flow_hash(plan.seed, &key) as u16).0 == index && site.forwarder.get(&key).is_none()
     };
     let (client, source) = (0..10_000).map(client).find(is_wanted).expect("a client");
-    let route = Route { address, port, protocol, backend: backend(index) };
+    let route = TrafficKey { address, port, protocol, backend: backend(index) };
     let before = site.forwarder.traffic().get(&route);
     // The last packet is decided by the microflow cache.
     for flags in ["S", "A", "A", "A"] {

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 
 use phalanx_flow::packet::{Link, parse};
-use phalanx_forwarder::{Forwarder, Route, Traffic};
+use phalanx_forwarder::{Forwarder, Traffic, TrafficKey};
 
 use super::{ACK, FIN, HANDED, Harness, SYN, Start, World, backends, begin, destination, frame, take_events};
 use crate::conformance::frames::ip_packet;
@@ -100,7 +100,8 @@ pub(super) fn choices(start: &mut Start<'_>) {
     let counts = |harness: &dyn Harness| {
         take_events(harness.forwarder());
         let totals = harness.forwarder().traffic();
-        let route = Route { address: [192, 0, 2, 1].into(), port: 80, protocol: 6, backend: backends()[1] };
+        let route =
+            TrafficKey { address: [192, 0, 2, 1].into(), port: 80, protocol: 6, backend: backends()[1] };
         (totals.get(&route).connections, totals.choices(&route))
     };
     for line in [SYN, ACK, FIN] {

@@ -207,7 +207,7 @@ fn holder_that_was_briefly_not_ready_keeps_the_vip() {
 #[test]
 fn standby_waits_again_when_its_link_returns() {
     let mut cluster = delayed(&[150, 100], true);
-    cluster.inputs(2).links.insert(address(0), Link::Down { interface: "eth0".to_owned() });
+    cluster.inputs(2).links.insert(address(0), LanLink::Down { interface: "eth0".to_owned() });
     takers(&mut cluster, Duration::ZERO, &[1]);
     takers(&mut cluster, 2 * DELAY, &[1]);
     cluster.inputs(2).links.insert(address(0), heard_except(&[]));
@@ -216,7 +216,7 @@ fn standby_waits_again_when_its_link_returns() {
 }
 
 fn set_link(cluster: &mut Cluster, id: usize, is_up: bool) {
-    let link = if is_up { heard_except(&[]) } else { Link::Down { interface: "eth0".to_owned() } };
+    let link = if is_up { heard_except(&[]) } else { LanLink::Down { interface: "eth0".to_owned() } };
     cluster.inputs(id).links.insert(address(0), link);
 }
 

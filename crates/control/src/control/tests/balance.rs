@@ -3,7 +3,7 @@
 use phalanx_forwarder::BackendKey;
 
 use super::*;
-use crate::rebalance::{OwnedFlows, Plan, Victims};
+use crate::rebalance::{EvictionPlan, OwnedFlows, Victims};
 
 const TURN: Duration = Duration::from_millis(300);
 
@@ -428,7 +428,7 @@ fn rebalance_of_a_hashed_service_resets_its_surplus_at_the_rate_and_refills_even
     cluster.use_only(&[1, 2, 3, 4], &[]);
     let weights = [1, 2, 3, 4].map(|number| (BackendKey::of(&server(number)), 1));
     let plan = |cluster: &Cluster| {
-        Plan::new(Victims::Surplus, &weights, &[1, 2, 3].map(|id| cluster.owned(id).loads()))
+        EvictionPlan::new(Victims::Surplus, &weights, &[1, 2, 3].map(|id| cluster.owned(id).loads()))
     };
     let now = cluster.now;
     for (id, quotas) in (1..).zip(plan(&cluster).quotas) {
@@ -463,7 +463,7 @@ fn rebalance_refills_a_server_that_has_crashed_and_returned() {
     assert!((900..912).all(|n| cluster.send(1, n, "S")));
     cluster.pass(2 * TICK);
     let weights = [1, 2, 3, 4].map(|number| (BackendKey::of(&server(number)), 1));
-    let plan = Plan::new(Victims::Surplus, &weights, &[1, 2, 3].map(|id| cluster.owned(id).loads()));
+    let plan = EvictionPlan::new(Victims::Surplus, &weights, &[1, 2, 3].map(|id| cluster.owned(id).loads()));
     let now = cluster.now;
     let mut returning = Vec::new();
     // By chance, the first member gets seven more of the clients than it has evicted, and the second seven fewer.

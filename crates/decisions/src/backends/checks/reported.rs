@@ -13,7 +13,7 @@ use super::{BackendCheck, Health, HealthChange};
 
 /// The health of a member's server that is not the result of this member's checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report {
+pub struct ReportedHealth {
     /// The service that the server belongs to.
     pub service: ServiceKey,
     /// The member's address.
@@ -31,14 +31,14 @@ pub(crate) type Server = (ServiceKey, BackendId);
 
 /// The current reports, each with the time since which its health applies. Some are for servers that are not in force.
 #[derive(Debug, Default)]
-pub(crate) struct Reported(HashMap<(ServiceKey, IpAddr), (Report, SystemTime)>);
+pub(crate) struct Reported(HashMap<(ServiceKey, IpAddr), (ReportedHealth, SystemTime)>);
 
 impl Reported {
     /// Replaces the reports, and returns the changes of `servers`. A server without a report is usable.
     pub(crate) fn replace(
         &mut self,
         wall_clock: SystemTime,
-        reports: Vec<Report>,
+        reports: Vec<ReportedHealth>,
         servers: &[Server],
     ) -> Vec<HealthChange> {
         let earlier = Self(std::mem::take(&mut self.0));
@@ -57,7 +57,7 @@ impl Reported {
         servers.iter().filter_map(change).collect()
     }
 
-    pub(crate) fn report(&self, (service, backend): &Server) -> Option<&Report> {
+    pub(crate) fn report(&self, (service, backend): &Server) -> Option<&ReportedHealth> {
         self.0.get(&(*service, backend.ip())).map(|(report, _)| report)
     }
 

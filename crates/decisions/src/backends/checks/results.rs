@@ -21,7 +21,7 @@ pub struct Checked {
     /// The time of day at its end, for display.
     pub wall_clock: SystemTime,
     /// Its result.
-    pub outcome: Outcome,
+    pub outcome: CheckResult,
     /// Why it failed, for display. Empty if it passed.
     pub reason: String,
     /// How it failed, if it got no connection to the VIP.
@@ -30,7 +30,7 @@ pub struct Checked {
 
 /// The result of one check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum CheckResult {
     /// The backend passed.
     Passed,
     /// The server answered, with the wrong status, content or exit status. A replica answers a role check in this way.
@@ -69,7 +69,7 @@ impl Subscriber {
     pub fn record(&self, checked: &Checked) -> Option<HealthChange> {
         let mut status = lock(&self.status);
         // A local error says nothing about a remote backend, but must end the wait for a first result.
-        if checked.outcome == Outcome::NotRun && !self.is_own_server {
+        if checked.outcome == CheckResult::NotRun && !self.is_own_server {
             return status.assume(false);
         }
         status.record(checked, self.thresholds)
@@ -233,9 +233,9 @@ impl BackendCheck {
         let latest_before = self.latest();
         self.last_duration = Some(ended - began);
         let event = match checked.outcome {
-            Outcome::Passed => Event::Passed,
-            Outcome::Denied | Outcome::Rejected => Event::Rejected,
-            Outcome::Silent | Outcome::NotRun => Event::TimedOut,
+            CheckResult::Passed => Event::Passed,
+            CheckResult::Denied | CheckResult::Rejected => Event::Rejected,
+            CheckResult::Silent | CheckResult::NotRun => Event::TimedOut,
         };
         if event == Event::Passed {
             self.good += 1;
@@ -252,7 +252,7 @@ impl BackendCheck {
             self.failing_since.get_or_insert(ended);
         }
         self.is_silent = event == Event::TimedOut;
-        if checked.outcome == Outcome::Denied {
+        if checked.outcome == CheckResult::Denied {
             self.denied += 1;
             self.last_denial_at = Some(began);
         }

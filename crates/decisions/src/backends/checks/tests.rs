@@ -25,7 +25,7 @@ fn reload(checks: &mut Checks, config: &Config) -> Vec<Health> {
 }
 
 /// Gives the first backend a result, with `rise = 2` and `fall = 2`.
-fn record(checks: &Checks, outcome: Outcome) {
+fn record(checks: &Checks, outcome: CheckResult) {
     let status = Arc::clone(&checks.ordered[0]);
     Subscriber { status, thresholds: Thresholds { rise: 2, fall: 2 }, is_own_server: false }
         .record(&result_at(epoch(), outcome));
@@ -50,7 +50,7 @@ fn only_backends_that_were_in_use_stay_in_use_while_unknown() {
 fn health_and_counters_follow_the_service_identity() {
     let (mut checks, mut config) = (start(), checked());
     reload(&mut checks, &config);
-    record(&checks, Outcome::Passed);
+    record(&checks, CheckResult::Passed);
     config.services[0].name = "renamed".to_owned();
     assert_eq!(reload(&mut checks, &config), [Health::Healthy]);
     config.services[0].health.as_mut().unwrap().on_failure = OnFailure::Reset;
@@ -64,7 +64,7 @@ fn health_and_counters_follow_the_service_identity() {
 
 #[test]
 fn server_has_answered_only_if_it_passed_or_denied_its_latest_check() {
-    use Outcome::{Denied, Passed, Rejected, Silent};
+    use CheckResult::{Denied, Passed, Rejected, Silent};
     for (outcomes, has_answered) in [
         ([Silent, Passed], true),
         ([Passed, Denied], true),
@@ -91,11 +91,11 @@ fn service_is_undecided_until_its_checks_have_decided() {
     let undecided = |checks: &Checks| checks.undecided_services().eq([config.services[0].key()]);
     assert!(undecided(&checks), "before the first result");
     for (result, expected) in [
-        (Outcome::Passed, false),
-        (Outcome::Silent, true),
-        (Outcome::Silent, false),
-        (Outcome::Passed, true),
-        (Outcome::Passed, false),
+        (CheckResult::Passed, false),
+        (CheckResult::Silent, true),
+        (CheckResult::Silent, false),
+        (CheckResult::Passed, true),
+        (CheckResult::Passed, false),
     ] {
         record(&checks, result);
         assert_eq!(undecided(&checks), expected, "{result:?}");

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use phalanx_config::{BackendSpec, Balance, ServiceSpec};
 use phalanx_control::overrides::{Cause, Override, OverrideRequest, OverrideValue, Overrides, Subject};
 use phalanx_flow::{BackendId, MemberId};
-use phalanx_forwarder::{Route, ServiceKey, Totals};
+use phalanx_forwarder::{ServiceKey, Totals, TrafficKey};
 
 use self::contacts::Contacts;
 use self::watched_backend::{WatchedBackend, is_usable};
@@ -282,8 +282,8 @@ pub fn needs_every_choice(service: &ServiceSpec) -> bool {
 }
 
 /// Returns the key of a backend's traffic totals.
-pub fn route(service: &ServiceSpec, backend: &BackendSpec) -> Route {
-    Route {
+pub fn route(service: &ServiceSpec, backend: &BackendSpec) -> TrafficKey {
+    TrafficKey {
         address: service.address,
         port: service.port,
         protocol: service.protocol.number(),

@@ -8,7 +8,7 @@ use phalanx_flow::BackendId;
 use phalanx_forwarder::ServiceKey;
 
 use crate::backends::checks::Latest;
-use crate::backends::{BackendCheck, Checks, Finding, Health, HealthTable};
+use crate::backends::{BackendCheck, Checks, FailoverProblem, Health, HealthTable};
 
 /// In a switchover, the old and the new primary are both healthy for less than this time.
 const OVERLAP: Duration = Duration::from_secs(5);
@@ -35,7 +35,7 @@ impl Primaries {
         services: &[ServiceSpec],
         health: &HealthTable,
         checks: &Checks,
-    ) -> Vec<Finding> {
+    ) -> Vec<FailoverProblem> {
         let mut found = Vec::new();
         for (key, since) in self.0.iter().filter(|(_, since)| now >= **since + OVERLAP) {
             let Some(service) = services.iter().find(|service| service.key() == *key) else { continue };
@@ -53,7 +53,7 @@ impl Primaries {
             };
             let backends: Vec<_> = primaries(service, health).filter(counts).map(BackendSpec::key).collect();
             if backends.len() > 1 {
-                found.push(Finding::SeveralPrimaries { service: *key, backends, clients_wait });
+                found.push(FailoverProblem::SeveralPrimaries { service: *key, backends, clients_wait });
             }
         }
         found

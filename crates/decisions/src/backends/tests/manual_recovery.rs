@@ -2,7 +2,7 @@ use phalanx_config::{DatabaseRole, Spares};
 
 use super::member::{Member, PEER};
 use super::*;
-use crate::backends::{Finding, Output, Vote};
+use crate::backends::{FailoverProblem, Output, Vote};
 
 fn with_ordered_spares(backends: &str) -> Member {
     Member::start(backends, |service| service.spares = Spares::First)
@@ -68,7 +68,8 @@ fn spare_waits_for_as_long_as_a_peer_objects() {
     assert_eq!(member.verdicts.findings(member.now), [], "the peer's checks may only be later");
     member.peer_vote = None;
     assert_eq!(member.run("x. x. x. x. x. x."), "wwwwww");
-    let blocked = Finding::FailoverBlocked { backend: (member.service.key(), backend(0)), objector: PEER };
+    let blocked =
+        FailoverProblem::FailoverBlocked { backend: (member.service.key(), backend(0)), objector: PEER };
     assert_eq!(member.verdicts.findings(member.now), [blocked]);
     member.set_members(".x");
     assert_eq!((member.in_use(), member.drains().as_str()), ('1', "p."));

@@ -9,7 +9,7 @@ use phalanx_membership::{ClusterView, View};
 
 use super::*;
 use crate::backends::{
-    Context, LostMember, Output, Paths, Peers, Selection, Services, Subscriber, Verdicts, Vote,
+    Context, LostMember, MemberServices, Output, Paths, PeerViews, Selection, Subscriber, Verdicts, Vote,
 };
 
 pub(super) const PEER: MemberId = MemberId(2);
@@ -68,7 +68,7 @@ impl Member {
         let (lost, present): (Vec<_>, Vec<_>) =
             (1..).zip(members.chars()).partition(|(_, state)| *state == 'x');
         let view = View { members: present.into_iter().map(member).collect(), ..View::default() };
-        let peers = Peers {
+        let peers = PeerViews {
             cluster: Arc::new(ClusterView::from(&view)),
             view: Arc::new(view),
             lost: lost.into_iter().map(|(id, _)| (MemberId(id), LostMember::default())).collect(),
@@ -83,10 +83,10 @@ impl Member {
             self.now += SECOND;
             for (index, result) in results.chars().enumerate().filter(|(_, result)| *result != '_') {
                 let outcome = match result {
-                    '.' => Outcome::Passed,
-                    'x' => Outcome::Denied,
-                    'r' => Outcome::Rejected,
-                    _ => Outcome::Silent,
+                    '.' => CheckResult::Passed,
+                    'x' => CheckResult::Denied,
+                    'r' => CheckResult::Rejected,
+                    _ => CheckResult::Silent,
                 };
                 let change = self.subscribers[index].record(&result_at(self.now, outcome));
                 self.with(|verdicts, context| verdicts.handle_changes(context, change));
@@ -169,8 +169,10 @@ impl Member {
         for (backend, drain) in service.backends.iter_mut().zip(self.drains().chars()) {
             backend.drain |= drain != '.';
         }
-        let services =
-            Arc::new(Services { served: EffectiveServices::new(vec![service]), ..Services::default() });
+        let services = Arc::new(MemberServices {
+            served: EffectiveServices::new(vec![service]),
+            ..MemberServices::default()
+        });
         self.selection = self.verdicts.select(self.now, &services, false);
         let mut context =
             Context { now: self.now, wall_ms: 1, overrides: &mut self.overrides, traffic: &Totals::default };

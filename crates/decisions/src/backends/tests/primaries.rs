@@ -2,7 +2,7 @@ use phalanx_config::DatabaseRole;
 
 use super::member::Member;
 use super::*;
-use crate::backends::{Finding, Output};
+use crate::backends::{FailoverProblem, Output};
 
 fn database(is_single: bool) -> Member {
     Member::start("rr", |service| {
@@ -43,7 +43,7 @@ fn two_primaries_are_reported_after_five_seconds_if_both_pass_or_clients_wait() 
     ] {
         let mut member = database(is_single);
         member.run(results);
-        let several = Finding::SeveralPrimaries {
+        let several = FailoverProblem::SeveralPrimaries {
             service: member.service.key(),
             backends: vec![backend(0), backend(1)],
             clients_wait: is_single,

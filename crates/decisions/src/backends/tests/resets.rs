@@ -2,8 +2,8 @@ use phalanx_config::{Active, OnFailure, OnMembers, OnMove};
 
 use super::member::{Member, PEER};
 use super::*;
-use crate::backends::{Output, Report, Vote};
-use crate::member::fitness::{Isolation, Verdict};
+use crate::backends::{Output, ReportedHealth, Vote};
+use crate::member::fitness::{Isolation, Judgement};
 
 fn resetting() -> Member {
     Member::start("rr", |service| {
@@ -14,7 +14,7 @@ fn resetting() -> Member {
 }
 
 fn judge(member: &mut Member, isolation: Isolation) {
-    let mut fitness = Verdict::default();
+    let mut fitness = Judgement::default();
     fitness.isolation = isolation;
     member.with(|verdicts, context| verdicts.handle_fitness(context, &fitness));
 }
@@ -65,7 +65,7 @@ fn server_of_a_suspected_member_keeps_its_connections_until_the_failure_is_confi
         });
         member.peer_vote = None;
         member.set_members(members);
-        let report = Report {
+        let report = ReportedHealth {
             service: member.service.key(),
             address: backend(1).address,
             health: Health::Unhealthy,

@@ -2,7 +2,7 @@ use phalanx_config::{DatabaseRole, OnMove, Spares};
 
 use super::member::Member;
 use super::*;
-use crate::backends::{Finding, Output, Vote};
+use crate::backends::{FailoverProblem, Output, Vote};
 
 fn database(backends: &str, on_recovery: OnRecovery) -> Member {
     Member::start(backends, |service| {
@@ -63,7 +63,7 @@ fn member_that_waits_on_an_objection_yields_and_reports_it() {
         Vote::Unhealthy,
         "a peer that restarts must not wait for this member"
     );
-    assert!(matches!(member.verdicts.findings(member.now)[..], [Finding::FailoverBlocked { .. }]));
+    assert!(matches!(member.verdicts.findings(member.now)[..], [FailoverProblem::FailoverBlocked { .. }]));
 }
 
 #[test]

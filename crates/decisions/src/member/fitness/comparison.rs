@@ -27,8 +27,8 @@ use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use serde::{Deserialize, Serialize};
 
-use crate::member::fitness::Evidence;
-use crate::member::fitness::queries::{Owners, Query, Reports};
+use crate::member::fitness::OwnCondition;
+use crate::member::fitness::queries::{Owners, PeerServices, Query};
 
 /// The most services listed in a query or reply. A member with more unserved services sets a flag, and is compared only
 /// by whether it serves anything.
@@ -39,7 +39,12 @@ const MAX_NAMED: usize = 64;
 const RECOVERY_DELAY: Duration = Duration::from_secs(5);
 
 /// Decides whether the member demotes itself, and so leaves its flows to a peer. `last` is the previous result.
-pub(crate) fn flows(now: Instant, own: &Evidence<'_>, peers: &Reports, last: DemotionState) -> DemotionState {
+pub(crate) fn flows(
+    now: Instant,
+    own: &OwnCondition<'_>,
+    peers: &PeerServices,
+    last: DemotionState,
+) -> DemotionState {
     // A member that owns no flows, such as a director, need not reach any backend.
     let Some(owners) = Owners::of(own) else { return DemotionState::Serving };
     // A peer that could only take this member's routes is no reason to give up the flows.
@@ -58,8 +63,8 @@ pub(crate) fn flows(now: Instant, own: &Evidence<'_>, peers: &Reports, last: Dem
 /// more of the VIP's services. An entry lasts for [`RECOVERY_DELAY`].
 pub(crate) fn routes(
     now: Instant,
-    own: &Evidence<'_>,
-    peers: &Reports,
+    own: &OwnCondition<'_>,
+    peers: &PeerServices,
     last: &BTreeMap<(IpAddr, MemberId), Instant>,
 ) -> BTreeMap<(IpAddr, MemberId), Instant> {
     let mut routes = last.clone();
@@ -78,7 +83,7 @@ pub(crate) fn routes(
 pub(crate) fn first_passes(
     now: Instant,
     outage: &Outage,
-    peers: &Reports,
+    peers: &PeerServices,
     last: &BTreeMap<ServiceKey, Instant>,
 ) -> BTreeMap<ServiceKey, Instant> {
     let mut passes = last.clone();

@@ -12,7 +12,7 @@ use phalanx_flow::member::Liveness;
 use phalanx_forwarder::ServiceKey;
 use phalanx_membership::MemberState;
 
-use crate::member::fitness::{Evidence, Serves};
+use crate::member::fitness::{OwnCondition, Serves};
 
 /// The number of members queried per round, in rotation, so that the cost does not grow with the cluster.
 const QUERY_FANOUT: usize = 8;
@@ -42,9 +42,9 @@ pub struct Query {
 
 /// A query with its replies. The default has none.
 #[derive(Debug, Default)]
-pub struct Reports(pub(crate) Option<(Query, Replies<Serves>)>);
+pub struct PeerServices(pub(crate) Option<(Query, Replies<Serves>)>);
 
-impl Reports {
+impl PeerServices {
     /// Returns the reports without the passed checks of the services that `is_left_out` selects.
     pub(crate) fn without_passes(&self, is_left_out: impl Fn(&ServiceKey) -> bool) -> Self {
         let mut reports = self.0.clone();
@@ -69,7 +69,7 @@ impl Reports {
 
 impl Queries {
     /// Returns the members to ask, and the query, if one is due. [`Self::handle_replies`] must follow.
-    pub fn poll_query(&mut self, now: Instant, own: &Evidence<'_>) -> Option<(Vec<MemberId>, Query)> {
+    pub fn poll_query(&mut self, now: Instant, own: &OwnCondition<'_>) -> Option<(Vec<MemberId>, Query)> {
         let is_due = self.asked_at.is_none_or(|at| now.duration_since(at) >= QUERY_INTERVAL);
         if own.outage.is_empty() || self.awaited.is_some() || !is_due {
             return None;
@@ -90,8 +90,8 @@ impl Queries {
     }
 
     /// Handles the results of the last query.
-    pub fn handle_replies(&mut self, replies: Replies<Serves>) -> Reports {
-        Reports(self.awaited.take().map(|query| (query, replies)))
+    pub fn handle_replies(&mut self, replies: Replies<Serves>) -> PeerServices {
+        PeerServices(self.awaited.take().map(|query| (query, replies)))
     }
 }
 
@@ -110,7 +110,7 @@ pub(crate) struct Owners {
 impl Owners {
     /// Sorts the peers that own flows by what they could take over from this member. Returns `None` unless the member
     /// may own flows itself.
-    pub(crate) fn of(own: &Evidence<'_>) -> Option<Self> {
+    pub(crate) fn of(own: &OwnCondition<'_>) -> Option<Self> {
         let local =
             own.view.get(own.local).filter(|local| own.wants_flows && local.state == MemberState::Active)?;
         // With `owner_site = "entry"`, flows stay at their site, unless this member serves nothing at all.

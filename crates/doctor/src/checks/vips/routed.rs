@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use phalanx_admin::Subject;
 use phalanx_advertise::Ping;
-use phalanx_linux::{EthernetSocket, Family, Hop};
+use phalanx_linux::{EthernetSocket, Family, ResolvedRoute};
 
 use super::NOT_ADVERTISING;
 use crate::Facts;
@@ -20,7 +20,7 @@ const BY_HAND: &str = "send a request from a client; if that fails too, check th
 
 struct Target {
     vip: IpAddr,
-    hop: Hop,
+    hop: ResolvedRoute,
     ping: Ping,
     by_forwarder: bool,
     by_kernel: bool,

@@ -73,9 +73,9 @@ fn report_is_parsed_for_every_encapsulation() {
         for method in [Some(Method::IpIp), Some(Method::Gue), None] {
             let report = read(family, &message(family, method, 1400)).unwrap();
             let (destination, carried) = match method {
-                Some(Method::IpIp) => (backend, Payload::Packet),
-                Some(_) => (backend, Payload::Udp(5555)),
-                None => (member, Payload::Udp(HANDOFF_PORT)),
+                Some(Method::IpIp) => (backend, QuotedPayload::Packet),
+                Some(_) => (backend, QuotedPayload::Udp(5555)),
+                None => (member, QuotedPayload::Udp(HANDOFF_PORT)),
             };
             assert_eq!(report, TooBig { source: local, destination, carried, mtu: 1400 });
             let known = destinations(family, method.unwrap_or(Method::L2));
@@ -120,8 +120,8 @@ fn report_about_a_foreign_packet_is_ignored() {
             TooBig { source: member, ..report },
             TooBig { destination: member, ..report },
             TooBig { destination: ip("198.51.100.1"), ..report },
-            TooBig { carried: Payload::Packet, ..report },
-            TooBig { carried: Payload::Udp(53), ..report },
+            TooBig { carried: QuotedPayload::Packet, ..report },
+            TooBig { carried: QuotedPayload::Udp(53), ..report },
         ];
         for other in others {
             assert!(!other.matches_sent_packet(local, HANDOFF_PORT, &known), "{other:?}");

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_advertise::{
-    Advertisements, Advertiser, AnycastHealth, BetterServed, BgpSpeaker, Hooks, L2Announcer, Routes,
+    Advertisements, Advertiser, AnycastHealth, BetterServed, BgpSpeaker, Hooks, KernelRoutes, L2Announcer,
     Trackers, WithdrawalDelay, without_local_backends,
 };
 use phalanx_config::{Config, OwnerSite};
@@ -28,7 +28,7 @@ use crate::daemon::reconcile::{Desired, Drains, Overlay, OwnState, Selection};
 pub(crate) struct Advertising {
     pub(crate) advertiser: Arc<Advertiser>,
     /// The kernel routes that advertise the VIPs, if `member.route_table` is set.
-    pub(crate) routes: Option<Routes>,
+    pub(crate) routes: Option<KernelRoutes>,
     pub(crate) bgp: BgpSpeaker,
     /// The ARP and NDP responder, if `member.answer_arp` is set or a service has a gateway.
     pub(crate) l2_announcer: Option<L2Announcer>,

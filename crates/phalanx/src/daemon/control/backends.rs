@@ -8,7 +8,7 @@ use std::time::Instant;
 use phalanx_config::{Active, AllDown, Balance, Config, EffectiveServices, OwnerSite, ServiceSpec};
 use phalanx_control::overrides::Overrides;
 use phalanx_control::{Control, Service};
-use phalanx_decisions::backends::health_events::Change;
+use phalanx_decisions::backends::health_events::HealthEvent;
 use phalanx_decisions::backends::pins::unpinned;
 use phalanx_decisions::backends::{
     Context, HealthChange, HealthTable, Verdicts, needs_every_choice, prefers_site,
@@ -122,7 +122,7 @@ impl Backends {
         {
             let is_shared = shared.contains(&change.backend.ip());
             let check = self.verdicts.checks().own_result(change.service, change.backend);
-            let meaning = Change {
+            let meaning = HealthEvent {
                 before: change.before,
                 after: change.after,
                 role: roles.get(&change.service).copied(),

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use super::inboxes::Finished;
 use crate::daemon::peer_rpc;
-use crate::daemon::peers::{Link, Peer, Peers};
+use crate::daemon::peers::{ConnectionNumber, Peer, Peers};
 
 /// Frames for a peer are sent without waiting for the rest of the flush once they have this size.
 const JOINED_BYTES: usize = 16 << 10;
@@ -23,7 +23,7 @@ const SILENT_AFTER: Duration = Duration::from_secs(2);
 /// The current link to each connected peer. Late events of earlier links are ignored.
 pub(crate) struct Links {
     peers: Peers,
-    open: HashMap<MemberId, Link>,
+    open: HashMap<MemberId, ConnectionNumber>,
     /// The peers that share this member's row table. The links to others carry only requests.
     expected: Vec<MemberId>,
     finished: mpsc::UnboundedSender<Finished>,
@@ -100,13 +100,13 @@ impl Links {
         self.peers.set_peers(&peers);
     }
 
-    pub(super) fn handle_connected(&mut self, peer: MemberId, link: Link) {
+    pub(super) fn handle_connected(&mut self, peer: MemberId, link: ConnectionNumber) {
         tracing::debug!(%peer, "peer connected");
         self.open.insert(peer, link);
     }
 
     /// Returns true if `link` was the peer's current one.
-    pub(super) fn handle_disconnected(&mut self, peer: MemberId, link: Link) -> bool {
+    pub(super) fn handle_disconnected(&mut self, peer: MemberId, link: ConnectionNumber) -> bool {
         self.open.get(&peer) == Some(&link) && self.open.remove(&peer).is_some()
     }
 
@@ -115,7 +115,7 @@ impl Links {
         &mut self,
         now: Instant,
         from: MemberId,
-        link: Link,
+        link: ConnectionNumber,
         bytes: &[u8],
         core: &mut Control,
     ) {

@@ -17,11 +17,11 @@ use phalanx_advertise::{Advertisements, OwnServer, ServerOffer, ServerState};
 use phalanx_config::{Active, AllDown, BackendSpec, Config, EffectiveServices, OnMembers, ServiceSpec};
 use phalanx_decisions::backends::server_roles::Roles;
 use phalanx_decisions::backends::server_start::{ServerStart, UnprovenServer};
-use phalanx_decisions::backends::{BackendCheck, Checks, Health, HealthTable, Report};
+use phalanx_decisions::backends::{BackendCheck, Checks, Health, HealthTable, ReportedHealth};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{MemberId, Method};
 use phalanx_host::own_server::{self, Needs};
-use phalanx_linux::Ports;
+use phalanx_linux::AddressPorts;
 use phalanx_membership::{MemberState, View};
 use phalanx_services::PeerServers;
 use phalanx_status::named;
@@ -33,7 +33,7 @@ const DOWN_KEPT: Duration = Duration::from_secs(24 * 3600);
 
 /// This member's host, and what the member knows of its peers' servers.
 pub(crate) struct MemberServers {
-    host: own_server::OwnServer,
+    host: own_server::OwnServerSetup,
     /// Authenticates the hand-offs of the host's own packets.
     cookie: u64,
     /// The host's addresses at the start, by which a listed backend is recognised as its own server.
@@ -42,7 +42,7 @@ pub(crate) struct MemberServers {
     bypassed: BTreeSet<IpAddr>,
     peers: BTreeMap<MemberId, Peer>,
     /// The result of the last [`Self::update_from_offers`].
-    reports: Vec<Report>,
+    reports: Vec<ReportedHealth>,
     start: ServerStart,
 }
 
@@ -71,7 +71,7 @@ impl MemberServers {
         problems: &phalanx_status::Problems,
         cookie: u64,
     ) -> anyhow::Result<Self> {
-        let host = own_server::OwnServer::new(file, problems)?;
+        let host = own_server::OwnServerSetup::new(file, problems)?;
         let mut servers = Self {
             addresses: host.addresses(),
             bypassed: BTreeSet::new(),
@@ -135,7 +135,12 @@ impl MemberServers {
 
     /// Lists the ports of the services that have a server on this host. A joining member lists none, because it does
     /// not yet know all the members that send to that server.
-    pub(super) fn served_ports(&self, file: &Config, services: &[ServiceSpec], view: &View) -> Vec<Ports> {
+    pub(super) fn served_ports(
+        &self,
+        file: &Config,
+        services: &[ServiceSpec],
+        view: &View,
+    ) -> Vec<AddressPorts> {
         // A Kubernetes node's own proxy serves a packet that bypasses the forwarder.
         if !view.has_joined(file.member.id) || file.node_name().is_some() {
             return Vec::new();
@@ -145,7 +150,7 @@ impl MemberServers {
             .iter()
             .filter(|service| !service.method.translates() && service.backends.iter().any(is_own));
         served
-            .map(|service| Ports {
+            .map(|service| AddressPorts {
                 address: service.address,
                 protocol: service.key().protocol,
                 range: service.ports(),
@@ -227,7 +232,7 @@ impl MemberServers {
         view: &View,
         offers: &Advertisements,
         offered_servers: &mut OfferedServers,
-    ) -> Option<Vec<Report>> {
+    ) -> Option<Vec<ReportedHealth>> {
         self.update_peers(now, file.member.id, view, offers);
         let mut servers = PeerServers::new();
         let mut reports = Vec::new();
@@ -240,7 +245,7 @@ impl MemberServers {
         for (id, peer) in &self.peers {
             for (service, state) in &peer.offer.states {
                 servers.entry(*service).or_default().push(peer.server.clone());
-                let report = |(health, reason)| Report {
+                let report = |(health, reason)| ReportedHealth {
                     service: *service,
                     address: peer.server.address,
                     health,
@@ -270,7 +275,7 @@ impl MemberServers {
             if let ServerState::Unreachable(reason) = state
                 && presumed_holders.get(service) != Some(&file.member.id)
             {
-                reports.push(Report {
+                reports.push(ReportedHealth {
                     service: *service,
                     address: file.member.address,
                     health: Health::Unhealthy,

@@ -20,7 +20,7 @@ use phalanx_forwarder::{BackendKey, Block};
 use phalanx_membership::ClusterView;
 use phalanx_services::{Configured, OverrideStore};
 use phalanx_status::host_events::{OverrideChange, override_events};
-use phalanx_status::{EventKind, History, Subject as EventSubject, named};
+use phalanx_status::{EventHistory, EventKind, Subject as EventSubject, named};
 use tracing::field::{DisplayValue, display};
 
 use super::known_members::KnownMembers;
@@ -33,7 +33,7 @@ const CATCH_UP_MS: u64 = 10_000;
 pub(crate) struct OverrideDriver {
     pub(crate) exchange: OverrideExchange,
     pub(crate) store: OverrideStore,
-    pub(crate) history: History,
+    pub(crate) history: EventHistory,
     /// The Unix time at which the member started.
     pub(crate) started_ms: u64,
 }

@@ -19,7 +19,7 @@ use phalanx_config::{Config, OwnerSite};
 use phalanx_control::Control;
 use phalanx_decisions::backends::Verdicts;
 use phalanx_decisions::member::fitness::{
-    DemotionState, Evidence, Isolation, Outage, Queries, Query, Reports, Serves, Verdict,
+    DemotionState, Isolation, Judgement, Outage, OwnCondition, PeerServices, Queries, Query, Serves,
 };
 use phalanx_flow::MemberId;
 use phalanx_forwarder::{Bypass, Forwarder, ServiceKey};
@@ -53,7 +53,7 @@ pub(super) struct Observer<'a> {
 
 /// What this member reaches, and its verdict.
 pub(crate) struct Reachability {
-    pub(super) verdict: Verdict,
+    pub(super) verdict: Judgement,
     pub(super) outage: Outage,
     pub(super) queries: Queries,
     pub(super) clients: ClientPaths,
@@ -69,7 +69,7 @@ pub(crate) struct Reachability {
 impl Reachability {
     pub(crate) fn new(problems: &Problems) -> anyhow::Result<Self> {
         Ok(Self {
-            verdict: Verdict::default(),
+            verdict: Judgement::default(),
             outage: Outage::default(),
             queries: Queries::default(),
             clients: ClientPaths::open()?,
@@ -116,14 +116,14 @@ impl Reachability {
         &mut self,
         now: Instant,
         observer: &Observer<'_>,
-        peers: &Reports,
+        peers: &PeerServices,
     ) -> Option<(Vec<MemberId>, Query)> {
         let mut outage = observer.verdicts.outage(now);
         outage.blocked = self.impediments.has(Impediment::Host);
         self.add_lost_echoes(now, &mut outage, observer);
         self.clients.add_lost(now, &mut outage, &observer.effective.services, observer.advertisements);
         self.outage = outage;
-        let evidence = Evidence {
+        let evidence = OwnCondition {
             local: observer.file.member.id,
             view: observer.core.view(),
             wants_flows: !observer.core.leaving() && observer.effective.weight > 0,
@@ -208,7 +208,7 @@ impl Reachability {
     }
 }
 
-fn log_changes(before: &Verdict, after: &Verdict) {
+fn log_changes(before: &Judgement, after: &Judgement) {
     match (before.flows, after.flows) {
         (DemotionState::Serving, DemotionState::Demoted { better, .. }) => {
             tracing::warn!(peer = %better, "this member demoted itself; moving its flows to peers that can serve them");

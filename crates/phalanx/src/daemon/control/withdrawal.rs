@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use phalanx_admin::ChangeLevel;
 use phalanx_advertise::{Advertiser, WITHDRAWN_FOR};
 use phalanx_config::Config;
-use phalanx_decisions::member::planned_withdrawal::{ClientTraffic, Wait, WaitEnd};
+use phalanx_decisions::member::planned_withdrawal::{ClientTraffic, RouterWait, WaitEnd};
 use phalanx_decisions::sites::site_return::SiteReturn;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Forwarder;
@@ -35,7 +35,7 @@ pub(crate) struct Withdrawal {
 enum Phase {
     #[default]
     Advertising,
-    AwaitingRouters(Wait),
+    AwaitingRouters(RouterWait),
     /// Packets may arrive until then.
     Withdrawn(Instant),
     /// The drain ended at this time, and the routes stay withdrawn until [`SiteReturn`] allows them.
@@ -58,7 +58,7 @@ impl Withdrawal {
         let current = advertiser.current();
         // With BGP, the routes first lose preference, and are withdrawn only once the routers have stopped sending.
         self.phase = if current.uses_bgp() {
-            let wait = Wait::new(now);
+            let wait = RouterWait::new(now);
             advertiser.set_shutdown(Some((wait.stage, self.traffic.packets_per_second)));
             Phase::AwaitingRouters(wait)
         } else {

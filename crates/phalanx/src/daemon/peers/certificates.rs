@@ -16,12 +16,12 @@ const ALPN: &[u8] = b"phalanx/1";
 pub type Fingerprint = [u8; 32];
 
 /// A member's certificate and key for QUIC, generated at every start.
-pub struct Identity {
+pub struct TlsIdentity {
     certificate: CertificateDer<'static>,
     key: PrivatePkcs8KeyDer<'static>,
 }
 
-impl Identity {
+impl TlsIdentity {
     /// Makes a self-signed certificate.
     pub fn generate() -> anyhow::Result<Self> {
         let made = rcgen::generate_simple_self_signed(vec!["phalanx".to_owned()])
@@ -53,7 +53,7 @@ fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-pub(super) fn server_config(identity: &Identity) -> anyhow::Result<quinn::ServerConfig> {
+pub(super) fn server_config(identity: &TlsIdentity) -> anyhow::Result<quinn::ServerConfig> {
     let mut tls = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(Arc::new(Pinned(provider())))
@@ -67,7 +67,7 @@ pub(super) fn server_config(identity: &Identity) -> anyhow::Result<quinn::Server
     Ok(config)
 }
 
-pub(super) fn client_config(identity: &Identity) -> anyhow::Result<quinn::ClientConfig> {
+pub(super) fn client_config(identity: &TlsIdentity) -> anyhow::Result<quinn::ClientConfig> {
     let mut tls = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()

@@ -7,7 +7,7 @@ struct Side {
 }
 
 fn side(id: u32) -> Side {
-    let identity = Identity::generate().unwrap();
+    let identity = TlsIdentity::generate().unwrap();
     let (sender, events) = mpsc::channel(1024);
     let peers = Peers::start(MemberId(id), &identity, "127.0.0.1:0".parse().unwrap(), sender).unwrap();
     let address = peers.0.endpoint.local_addr().unwrap();
@@ -21,7 +21,7 @@ async fn next(side: &mut Side) -> PeerEvent {
         .unwrap()
 }
 
-async fn connected(side: &mut Side) -> Link {
+async fn connected(side: &mut Side) -> ConnectionNumber {
     loop {
         if let PeerEvent::Connected(_, link) = next(side).await {
             return link;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_admin::{Freshness, Rates};
 use phalanx_flow::MemberId;
-use phalanx_status::{ClusterTotals, ClusterTrend, Report};
+use phalanx_status::{ClusterTotals, ClusterTrend, MemberTotals};
 
 use super::flow_counter::{Count, Counting, FlowCounter};
 use super::handshakes::HandshakeCounter;
@@ -52,7 +52,7 @@ impl Counter {
     }
 
     /// Builds this member's report, given the members that send none. Blocks.
-    fn usage_report(&self, absent: &[MemberId], counting: Counting) -> Report {
+    fn usage_report(&self, absent: &[MemberId], counting: Counting) -> MemberTotals {
         let count = lock(&self.flows).count(&self.member, counting);
         let mut backends = count.counts.share(absent);
         for (backend, rates) in self.traffic.meter.rates() {
@@ -62,7 +62,7 @@ impl Counter {
             backends.entry(backend).or_default().openings.outcomes = outcomes;
         }
         let with_dormant = backends.iter().filter(|(_, counts)| counts.dormant > 0);
-        Report {
+        MemberTotals {
             dormant: with_dormant.map(|(backend, counts)| (*backend, counts.dormant)).collect(),
             openings: backends.iter().map(|(backend, counts)| (*backend, counts.openings)).collect(),
             uptime_ms: self.member.uptime_ms(),
@@ -81,7 +81,7 @@ impl Counter {
     pub(in crate::daemon) fn answer_usage(
         self: &Arc<Self>,
         request: peer_rpc::Usage,
-        reply: Responder<Report>,
+        reply: Responder<MemberTotals>,
     ) {
         let peer_rpc::Usage(absent, is_incremental) = request;
         let counting = if is_incremental { Counting::Incremental } else { Counting::Exact };

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use phalanx_admin::{ConnectionQuery, Connections, FlowQuery, Refusal, TopClients, TopQuery};
 use phalanx_flow::{FlowKey, MemberId};
 use phalanx_forwarder::BackendKey;
-use phalanx_status::{Flow, FlowTimes, Grouping, Lister, RowTable, Scanner, Selection, Share, Tally};
+use phalanx_status::{
+    ConnectionFilter, Flow, FlowTimes, Grouping, Lister, PrefixTally, ScanContext, Scanner, Share,
+};
 
 use super::MemberHandle;
 use super::services::service_directory;
@@ -27,7 +29,7 @@ impl ConnectionList {
             let status = reader.shared.status.load_full();
             let plan = reader.forwarder.read(&FlowKey::NONE).plan;
             let forwarder = Arc::clone(&reader.forwarder);
-            RowTable {
+            ScanContext {
                 has_server_fin: Box::new(move |record| {
                     forwarder.read(&record.key).flow.is_some_and(|entry| entry.has_server_fin())
                 }),
@@ -129,8 +131,8 @@ impl ConnectionList {
     pub(in crate::daemon) fn answer_top_clients(
         self: &Arc<Self>,
         absent: Vec<u32>,
-        (selection, grouping): (Selection, Grouping),
-        reply: Responder<Option<(Share, Tally)>>,
+        (selection, grouping): (ConnectionFilter, Grouping),
+        reply: Responder<Option<(Share, PrefixTally)>>,
     ) {
         let list = Arc::clone(self);
         let absent = absent.into_iter().map(MemberId).collect();
@@ -178,7 +180,7 @@ impl ConnectionList {
     pub(in crate::daemon) fn answer_connections(
         self: &Arc<Self>,
         absent: Vec<u32>,
-        selection: Selection,
+        selection: ConnectionFilter,
         reply: Responder<Option<Share>>,
     ) {
         let list = Arc::clone(self);
@@ -192,14 +194,14 @@ fn select(
     mut query: ConnectionQuery,
     status: &super::Status,
     services: &phalanx_status::ServiceDirectory,
-) -> Result<Selection, Refusal> {
+) -> Result<ConnectionFilter, Refusal> {
     let all = &status.all_sites.services;
     let named =
         query.service.as_ref().map(|name| phalanx_config::services_named(all, name)).unwrap_or_default();
     if let Some(first) = named.first().filter(|_| status.configured.has_local_sites()) {
         query.service = Some(first.name.clone());
     }
-    let mut selection = Selection::new(query, services, |id| status.cluster.get(id).is_some())?;
+    let mut selection = ConnectionFilter::new(query, services, |id| status.cluster.get(id).is_some())?;
     for member in status.cluster.members.iter() {
         let own = named.iter().find(|service| service.is_at(&member.metadata.site));
         selection.service_by_member.extend(own.map(|service| (member.id, service.key())));

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_decisions::handshakes::cluster_evidence::{Finding, Reports, judge_services};
+use phalanx_decisions::handshakes::cluster_evidence::{ClusterEvidence, HandshakeProblem, judge_services};
 use phalanx_forwarder::{BackendKey, ServiceKey};
 use phalanx_status::{Code, Condition, Severity, Subject, condition, lock};
 use tokio::sync::mpsc;
@@ -39,7 +39,7 @@ pub(in crate::daemon) async fn run(
     }
 }
 
-async fn collect(counter: &Arc<HandshakeCounter>, peers: &Peers) -> Reports {
+async fn collect(counter: &Arc<HandshakeCounter>, peers: &Peers) -> ClusterEvidence {
     let read = Arc::clone(counter);
     let own = run_blocking(move || {
         let ledger = lock(&read.ledger);
@@ -62,11 +62,19 @@ async fn collect(counter: &Arc<HandshakeCounter>, peers: &Peers) -> Reports {
     let refused = lock(&counter.refusals).keys().copied().collect();
     let silent = lock(&counter.silent).backends().collect();
     let unserved = lock(&counter.unserved).clone();
-    Reports { local: counter.local, own, refused, silent, unserved, peers, is_complete: missing.is_empty() }
+    ClusterEvidence {
+        local: counter.local,
+        own,
+        refused,
+        silent,
+        unserved,
+        peers,
+        is_complete: missing.is_empty(),
+    }
 }
 
-fn failure(((service, backend), finding): ((String, Option<BackendKey>), Finding)) -> Condition {
-    let Finding { detail, is_critical } = finding;
+fn failure(((service, backend), finding): ((String, Option<BackendKey>), HandshakeProblem)) -> Condition {
+    let HandshakeProblem { detail, is_critical } = finding;
     let failure = if let Some(backend) = backend {
         let about = (Code::BackendHandshakesFail, Subject::backend(&service, backend));
         condition!(about, Severity::Warning, "handshakes with backend fail", detail, %service, %backend)

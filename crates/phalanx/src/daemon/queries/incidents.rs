@@ -19,7 +19,7 @@ use phalanx_forwarder::{RowSet, ServiceLookup};
 use phalanx_membership::{MemberView, View};
 use phalanx_replication::Ranking as _;
 use phalanx_status::failover::{
-    Departure, Departures, FailoverShare, RESETS_WITHIN, SETTLE_TIME, Transition, partition_summary,
+    Departure, Departures, FailoverShare, RESETS_WITHIN, SETTLE_TIME, ViewTransition, partition_summary,
 };
 use phalanx_status::history;
 use phalanx_status::host_events::{FEW_BACKENDS, Groups};
@@ -87,8 +87,8 @@ impl Incidents {
         let now = Instant::now();
         for transition in lock(&self.departures).handle_view(now, self.member.local, before, after) {
             match transition {
-                Transition::Return(member, duration) => self.report(partition_summary(member, duration)),
-                Transition::Departure(departure) => {
+                ViewTransition::Return(member, duration) => self.report(partition_summary(member, duration)),
+                ViewTransition::Departure(departure) => {
                     let mut shares = lock(&self.shares);
                     shares.retain(|_, share| now - share.resumed < SHARE_KEPT);
                     // The summary that is under way covers a member that flaps.

@@ -8,7 +8,7 @@ use phalanx_config::Config;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Forwarder;
 use phalanx_replication::Ranking as _;
-use phalanx_status::Reports;
+use phalanx_status::MemberReplies;
 use phalanx_status::problems::limited;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -69,11 +69,11 @@ impl MemberHandle {
         limited(self.shared.problems.list(self.local))
     }
 
-    /// Collects a report from each member of the current view. See [`Reports::collect`].
+    /// Collects a report from each member of the current view. See [`MemberReplies::collect`].
     pub(super) async fn collect_reports<T: Send + 'static, F>(
         &self,
         ask: impl Fn(MemberId, Vec<MemberId>) -> F,
-    ) -> Reports<T>
+    ) -> MemberReplies<T>
     where
         F: Future<Output = Option<T>> + Send + 'static,
     {
@@ -83,7 +83,7 @@ impl MemberHandle {
             let mut rows = status.table.used_rows().map(|row| status.table.holders(row));
             rows.any(|holders| holders.iter().take(copies).flatten().all(|id| absent.contains(id)))
         };
-        let mut reports = Reports::collect(self.local, &status.cluster, ask, hides_rows).await;
+        let mut reports = MemberReplies::collect(self.local, &status.cluster, ask, hides_rows).await;
         for (site, members) in status.cluster.remote_sites() {
             // This member lacks that site's row table, in which any members may share a row.
             let absent = members.iter().filter(|member| reports.absent.contains(&member.id)).count();

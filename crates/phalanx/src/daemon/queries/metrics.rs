@@ -9,7 +9,7 @@ use phalanx_config::Protocol;
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::counters::OUTCOME_NAMES;
 use phalanx_forwarder::{BackendKey, Counters, Drop, Totals, Traffic};
-use phalanx_status::{ClusterTotals, Counts};
+use phalanx_status::{ClusterTotals, WireUsage};
 
 use super::services::{lacking_roles, removed, source_use};
 use super::takeover::takeover;
@@ -224,7 +224,7 @@ impl Source {
                 push(
                     &metrics::BACKEND_ACTIVE,
                     &labels,
-                    owned.get(&(service.key(), backend)).map_or(0, Counts::established),
+                    owned.get(&(service.key(), backend)).map_or(0, WireUsage::established),
                 );
                 let Traffic { packets, bytes, connections } =
                     traffic.get(&(service.key(), backend)).copied().unwrap_or_default();

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use phalanx_admin::{Action, Done, Explain, FlowQuery, Freshness, Order, RebalanceOrder, Refusal};
+use phalanx_admin::{Done, Explain, FlowQuery, Freshness, OperatorAction, Order, RebalanceOrder, Refusal};
 use phalanx_config::{BackendSites, DocumentFormat, ServiceSpec, Validator, counted, services_named};
 use phalanx_decisions::actions::name_lookup;
 use phalanx_decisions::sites::site_results;
@@ -29,9 +29,9 @@ impl Source {
             }
             SiteRequest::CheckAddresses(document) => return self.check_addresses_here(&document).await,
             SiteRequest::TryDrain(order) => {
-                self.act_here(Action::Drain(Order { dry_run: true, ..order })).await
+                self.act_here(OperatorAction::Drain(Order { dry_run: true, ..order })).await
             }
-            SiteRequest::Rebalance(order) => self.act_here(Action::Rebalance(order)).await,
+            SiteRequest::Rebalance(order) => self.act_here(OperatorAction::Rebalance(order)).await,
         };
         site_results::reply_of(result)
     }
@@ -83,16 +83,17 @@ impl Source {
     }
 
     /// Performs an action that the other sites take part in, or must agree to.
-    pub(super) async fn act_with_other_sites(&self, action: Action) -> Result<Done, Refusal> {
+    pub(super) async fn act_with_other_sites(&self, action: OperatorAction) -> Result<Done, Refusal> {
         match &action {
-            Action::Rebalance(order) => return self.rebalance_each_site(order).await,
-            Action::Drain(order) | Action::Weight(order) if order.force || order.member.is_some() => {}
-            Action::Drain(order) if order.site.is_some() => self.refuse_breaks(order).await?,
-            Action::Drain(order) => self.refuse_last_backend_elsewhere(order).await?,
-            Action::Weight(order) if order.weight == Some(0) => {
+            OperatorAction::Rebalance(order) => return self.rebalance_each_site(order).await,
+            OperatorAction::Drain(order) | OperatorAction::Weight(order)
+                if order.force || order.member.is_some() => {}
+            OperatorAction::Drain(order) if order.site.is_some() => self.refuse_breaks(order).await?,
+            OperatorAction::Drain(order) => self.refuse_last_backend_elsewhere(order).await?,
+            OperatorAction::Weight(order) if order.weight == Some(0) => {
                 self.refuse_last_backend_elsewhere(&Order { weight: None, ..order.clone() }).await?;
             }
-            Action::Leave(_) | Action::Forget(_) => return self.act_here(action).await,
+            OperatorAction::Leave(_) | OperatorAction::Forget(_) => return self.act_here(action).await,
             _ => {}
         }
         let mut done = self.act_here(action).await?;
@@ -113,7 +114,7 @@ impl Source {
         if order.dry_run {
             return Ok(());
         }
-        let done = self.act_here(Action::Drain(Order { dry_run: true, ..order.clone() })).await?;
+        let done = self.act_here(OperatorAction::Drain(Order { dry_run: true, ..order.clone() })).await?;
         let site = order.site.as_deref().unwrap_or_default();
         let totals = self.queries.counter.exact_totals().await;
         let status = self.member.shared.status.load();
@@ -183,7 +184,7 @@ impl Source {
         let status = self.member.shared.status.load_full();
         let services = services_named(&status.all_sites.services, &order.service);
         if services.is_empty() {
-            return self.act_here(Action::Rebalance(order.clone())).await;
+            return self.act_here(OperatorAction::Rebalance(order.clone())).await;
         }
         let own_site = self.reloader.in_force().member.site.clone();
         let mut replies = Vec::new();
@@ -193,7 +194,7 @@ impl Source {
         for service in own.into_iter().chain(others) {
             let order = RebalanceOrder { service: service.name.clone(), ..order.clone() };
             if service.is_at(&own_site) {
-                let done = self.act_here(Action::Rebalance(order.clone())).await?;
+                let done = self.act_here(OperatorAction::Rebalance(order.clone())).await?;
                 replies.push((own_site.clone(), Some(SiteReply::Done(Box::new(done)))));
             }
             replies.extend(self.ask_serving_sites(&status, service, SiteRequest::Rebalance(order)).await);

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use phalanx_admin::{ChangeLevel, Done, RebalanceOrder, Refusal};
 use phalanx_config::Protocol;
 use phalanx_control::peer_replies::NoReply;
-use phalanx_control::rebalance::{Loads, OwnedFlows, Plan, Quotas, Victims};
+use phalanx_control::rebalance::{EvictionPlan, Loads, OwnedFlows, Quotas, Victims};
 use phalanx_decisions::actions::rebalance::{describe, length};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::{BackendKey, ServiceKey};
@@ -74,7 +74,7 @@ impl Rebalancer {
         let waiting: u64 = members.iter().map(|(_, (_, waiting))| waiting).sum();
         let (members, loads): (Vec<_>, Vec<_>) =
             members.into_iter().map(|(id, (loads, _))| (id, loads)).unzip();
-        let plan = Plan::new(victims, &weights, &loads);
+        let plan = EvictionPlan::new(victims, &weights, &loads);
         let begins = !order.dry_run && !order.stop;
         if begins && let Some(why) = absent.first() {
             return Err(Refusal::Conflict(format!("{why}, so nothing was changed")));

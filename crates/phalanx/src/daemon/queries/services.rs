@@ -11,7 +11,7 @@ use phalanx_decisions::sites::site_results;
 use phalanx_flow::{BackendId, Method};
 use phalanx_forwarder::engine::wall_ms;
 use phalanx_forwarder::{BackendKey, ServiceKey};
-use phalanx_status::{ClusterTotals, Counts, ServiceBackend, ServiceDirectory, sources};
+use phalanx_status::{ClusterTotals, ServiceBackend, ServiceDirectory, WireUsage, sources};
 
 use super::takeover::takeover;
 use super::traffic::Readings;
@@ -207,7 +207,7 @@ impl Source {
 /// Returns how many sources these connections take of each backend of this site's services with source NAT.
 pub(super) fn source_use(
     status: &Status,
-    counts: &BTreeMap<ServiceBackend, Counts>,
+    counts: &BTreeMap<ServiceBackend, WireUsage>,
 ) -> BTreeMap<BackendKey, Occupancy> {
     let mut backends = Vec::new();
     for service in status.services.iter().filter(|service| service.method == Method::Snat) {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_config::ServiceSpec;
 use phalanx_decisions::handshakes::Evidence;
-use phalanx_decisions::sites::service_health::{Clients, judge_clients, serves_site};
+use phalanx_decisions::sites::service_health::{ClientHealth, judge_clients, serves_site};
 use phalanx_forwarder::ServiceKey;
 use phalanx_membership::ClusterView;
 use phalanx_status::ServiceBackend;
@@ -98,9 +98,9 @@ impl SiteClients {
         for service in status.services.iter().filter(|service| polled.contains(&service.key())) {
             let was_failing = self.is_failing(service.key());
             match judge_clients(&self.site, service, &status.health, &evidence, was_failing) {
-                Clients::NotFailing => {}
-                Clients::Failing => _ = failing.insert(service.key()),
-                Clients::FailingIfPrefixIsSilent => to_probe.push(service),
+                ClientHealth::NotFailing => {}
+                ClientHealth::Failing => _ = failing.insert(service.key()),
+                ClientHealth::FailingIfPrefixIsSilent => to_probe.push(service),
             }
         }
         failing.extend(self.silent_prefixes(status, &to_probe));

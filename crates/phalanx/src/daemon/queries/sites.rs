@@ -11,7 +11,7 @@ use phalanx_config::BackendSites;
 use phalanx_control::overrides::Suspension;
 use phalanx_control::planner::RowCounts;
 use phalanx_decisions::sites::dead_sites::DeadSites;
-use phalanx_decisions::sites::site_reach::{ASK_EVERY, Reports, SiteMember, SiteReach, report_lifetime};
+use phalanx_decisions::sites::site_reach::{ASK_EVERY, SiteMember, SiteReach, SiteReports, report_lifetime};
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_membership::MemberView;
@@ -30,7 +30,7 @@ pub(in crate::daemon) struct SiteList {
     configured: Vec<String>,
     /// The site of each member that this process has seen.
     sites: Mutex<HashMap<MemberId, String>>,
-    reports: Mutex<Reports>,
+    reports: Mutex<SiteReports>,
 }
 
 impl SiteList {
@@ -81,7 +81,7 @@ impl SiteList {
 
     /// Answers a peer with first-hand knowledge only, so that members cannot keep a forgotten site listed between them.
     pub(in crate::daemon) fn answer(&self, reply: Responder<Json<Vec<SiteStatus>>>) {
-        reply.send(&Json(self.reach(&self.member.shared.status.load()).sites([], &Reports::new())));
+        reply.send(&Json(self.reach(&self.member.shared.status.load()).sites([], &SiteReports::new())));
     }
 
     fn reach<'a>(&self, status: &'a Status) -> SiteReach<'a> {

@@ -8,7 +8,7 @@ use std::time::Instant;
 use phalanx_admin::Takeover;
 use phalanx_config::ServiceSpec;
 use phalanx_flow::MemberId;
-use phalanx_forwarder::{Route, ServiceKey, Totals};
+use phalanx_forwarder::{ServiceKey, Totals, TrafficKey};
 use phalanx_status::{ClusterTotals, TakeoverMonitor, TakeoverSample, TakeoverSpec};
 
 use super::{DaemonState, Status, lock};
@@ -35,7 +35,7 @@ pub(super) fn sample_takeovers(
         let ServiceKey { address, port, protocol } = service;
         let vip = advertised.iter().find(|vip| vip.address == address);
         let sample = TakeoverSample {
-            to_previous: totals.get(&Route { address, port, protocol, backend }).packets,
+            to_previous: totals.get(&TrafficKey { address, port, protocol, backend }).packets,
             to_vip: to_vip.get(&address).copied().unwrap_or_default(),
             is_advertised: vip.is_some_and(|vip| vip.answered_by.is_some() || !vip.routed_by.is_empty()),
             is_dry_start: !vips.is_enabled(),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use phalanx_admin::Traffic as TrafficStatus;
 use phalanx_control::are_different_sites;
 use phalanx_flow::BackendId;
-use phalanx_forwarder::{BackendKey, Route, Totals, Traffic};
+use phalanx_forwarder::{BackendKey, Totals, Traffic, TrafficKey};
 
 use phalanx_status::{ServiceBackend, TakeoverMonitor, Trend, WireRates, lock};
 
@@ -189,7 +189,7 @@ impl Readings {
     /// Returns the traffic of one service to one backend.
     pub(super) fn to(&self, service: ServiceKey, backend: BackendId) -> TrafficStatus {
         let ServiceKey { address, port, protocol } = service;
-        self.show(|totals| totals.get(&Route { address, port, protocol, backend }))
+        self.show(|totals| totals.get(&TrafficKey { address, port, protocol, backend }))
     }
 
     /// Returns the traffic of a service to all its backends, including removed ones.
@@ -243,7 +243,7 @@ mod tests {
         let mut totals = Totals::default();
         let ServiceKey { address, port, protocol } = SERVICE;
         for (last, packets) in counts {
-            let route = Route { address, port, protocol, backend: backend(*last) };
+            let route = TrafficKey { address, port, protocol, backend: backend(*last) };
             totals.add(route, Traffic { packets: *packets, bytes: 100 * packets, connections: 0 });
         }
         totals

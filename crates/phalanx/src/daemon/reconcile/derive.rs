@@ -9,7 +9,7 @@ use phalanx_advertise::{Placements, Restriction};
 use phalanx_config::{CacheMode, Config};
 use phalanx_control::overrides::Overrides;
 use phalanx_decisions::backends::server_roles::Roles;
-use phalanx_decisions::backends::{Services, Verdicts};
+use phalanx_decisions::backends::{MemberServices, Verdicts};
 use phalanx_decisions::member::gossiped_weight::{WeightInputs, gossiped_weight};
 use phalanx_decisions::member::suspension;
 use phalanx_forwarder::Block;
@@ -49,7 +49,7 @@ pub(in crate::daemon) struct Overlay {
     /// The services to forward, check and advertise, and the member's weight.
     pub(in crate::daemon) effective: Effective,
     /// The same services, as the verdicts on their backends need them.
-    pub(in crate::daemon) services: Arc<Services>,
+    pub(in crate::daemon) services: Arc<MemberServices>,
     /// The blocked clients, sorted.
     pub(in crate::daemon) blocks: Arc<[Block]>,
     pub(super) drains: Drains,

@@ -10,7 +10,7 @@ use phalanx_flow::{FlowEvent, FlowEventKind, FlowFlags, FlowKey, FlowState, Memb
 use super::super::*;
 use crate::ranking::{Ranking, Survivors};
 use crate::testing::{TestRanking, backend, epoch, key, mix};
-use crate::transfer::{Change, plan};
+use crate::transfer::{RowTableChange, plan};
 
 pub(super) const WALL_MS: u64 = 1_800_000_000_000;
 
@@ -459,7 +459,7 @@ impl World {
         for id in self.nodes.keys().copied().collect::<Vec<_>>() {
             let view = self.view(Some(old.clone()), &survivors.live);
             self.set_view(id, view);
-            let change = Change {
+            let change = RowTableChange {
                 local: MemberId(id),
                 old: &*old,
                 new: &*self.ranking,
@@ -481,7 +481,7 @@ impl World {
         for id in self.nodes.keys().copied().collect::<Vec<_>>() {
             let view = ViewInput { pending: Some(pending.clone()), ..self.view(None, &survivors.live) };
             self.set_view(id, view);
-            let change = Change {
+            let change = RowTableChange {
                 local: MemberId(id),
                 old: &*self.ranking,
                 new: &*pending,

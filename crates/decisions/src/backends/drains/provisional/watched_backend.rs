@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use phalanx_config::{BackendSpec, ServiceSpec, Spares};
 use phalanx_control::overrides::{Override, OverrideValue, Version};
 use phalanx_flow::BackendId;
-use phalanx_forwarder::{Route, Totals};
+use phalanx_forwarder::{Totals, TrafficKey};
 
 use super::contacts::{Gap, Silence};
 use super::{is_failure, route};
@@ -25,7 +25,7 @@ pub(super) struct WatchedBackend {
     is_usable: bool,
     pool: Pool,
     /// The backends that take its place, each with its count of connections before it did. Empty while it is in use.
-    substitutes: Vec<(Route, u64)>,
+    substitutes: Vec<(TrafficKey, u64)>,
     /// It has had a provisional drain, which may be cleared before it is back in use here.
     had_provisional_drain: bool,
     /// The latest override of an operator that this member has seen.
@@ -42,7 +42,7 @@ pub(super) struct WatchedBackend {
 }
 
 struct Settings {
-    route: Route,
+    route: TrafficKey,
     site: String,
     interval: Duration,
     timeout: Duration,
@@ -227,7 +227,7 @@ pub(super) fn is_usable(service: &ServiceSpec, backend: &BackendSpec, health: &H
 
 /// Iterates over the backends that get new connections only in place of the one at index `failed`: the spares behind it,
 /// and the replicas of a single writer.
-fn substitutes(service: &ServiceSpec, failed: usize, is_in_pool: bool) -> impl Iterator<Item = Route> {
+fn substitutes(service: &ServiceSpec, failed: usize, is_in_pool: bool) -> impl Iterator<Item = TrafficKey> {
     let is_substitute = move |(index, other): &(usize, &BackendSpec)| {
         if service.backends[failed].spare {
             other.spare && service.spares == Spares::First && *index > failed
@@ -242,7 +242,7 @@ fn substitutes(service: &ServiceSpec, failed: usize, is_in_pool: bool) -> impl I
 /// holder may forward the SYN, and need not have noticed the failure.
 ///
 /// Datagrams count as connections, because a stateless service has none, and a moved UDP flow is not new.
-fn connections(traffic: &Totals, route: &Route) -> u64 {
+fn connections(traffic: &Totals, route: &TrafficKey) -> u64 {
     let total = traffic.get(route);
     let forwarded = if route.protocol == phalanx_flow::key::UDP { total.packets } else { total.connections };
     forwarded + traffic.choices(route)

@@ -130,7 +130,7 @@ fn peers_pass_counts_only_after_this_member_has_failed_a_later_check() {
     let start = crate::test_epoch() + Duration::from_secs(100);
     let second = Duration::from_secs(1);
     let view = phalanx_membership::View::default();
-    let mut verdict = crate::member::fitness::Verdict::default();
+    let mut verdict = crate::member::fitness::Judgement::default();
     // The peer reports a fresh pass in each second. This member's oldest failed check began in the second that is listed.
     for (at, failed_at, is_better) in [(1, 0, false), (2, 0, false), (3, 2, true), (4, 2, true)] {
         let now = start + second * at;
@@ -138,7 +138,7 @@ fn peers_pass_counts_only_after_this_member_has_failed_a_later_check() {
             failed_checks: [(key(80), start + second * failed_at)].into(),
             ..outage(start, &[80], true)
         };
-        let evidence = Evidence {
+        let evidence = OwnCondition {
             local: MemberId(1),
             view: &view,
             wants_flows: true,
@@ -146,7 +146,8 @@ fn peers_pass_counts_only_after_this_member_has_failed_a_later_check() {
             outage: &ours,
             contact: crate::member::fitness::Contact::default(),
         };
-        let reports = Reports(Some((ours.query(now), vec![(MemberId(2), Ok(serves(&[Some(100)], &[])))])));
+        let reports =
+            PeerServices(Some((ours.query(now), vec![(MemberId(2), Ok(serves(&[Some(100)], &[])))])));
         verdict = crate::member::fitness::judge(now, &evidence, &reports, &verdict);
         assert_eq!(verdict.better_served().count(), usize::from(is_better), "second {at}");
         assert_eq!(verdict.awaited_checks().count(), usize::from(at == 1), "second {at}");

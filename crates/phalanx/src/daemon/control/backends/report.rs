@@ -6,21 +6,23 @@ use std::time::Instant;
 use phalanx_admin::Event;
 use phalanx_config::{OnRecovery, ServiceSpec};
 use phalanx_control::overrides::{Cause, Overrides, Subject};
-use phalanx_decisions::backends::health_events::{Change, Outcome};
-use phalanx_decisions::backends::{Finding, Health, HealthChange, HealthTable, expects_vacancy};
+use phalanx_decisions::backends::health_events::{ChangeMeaning, HealthEvent};
+use phalanx_decisions::backends::{FailoverProblem, Health, HealthChange, HealthTable, expects_vacancy};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::BackendKey;
 use phalanx_status::history::event;
 use phalanx_status::host_events::{FEW_BACKENDS, Groups};
-use phalanx_status::{Code, Condition, EventKind, History, Problems, Reporter, Severity, condition, named};
+use phalanx_status::{
+    Code, Condition, EventHistory, EventKind, Problems, Reporter, Severity, condition, named,
+};
 
 /// Reports the health of backends and services.
 pub(super) struct Report {
-    history: History,
+    history: EventHistory,
     reporter: Reporter,
     findings_reporter: Reporter,
     /// The events of hosts with many backends, which wait to be combined.
-    waiting: Groups<(IpAddr, Outcome), Event>,
+    waiting: Groups<(IpAddr, ChangeMeaning), Event>,
     /// Until the member has joined, it lacks the other members' servers.
     pub(super) has_joined: bool,
 }
@@ -42,7 +44,7 @@ impl Report {
         now: Instant,
         service: &str,
         HealthChange { backend, reason, .. }: HealthChange,
-        change: Change,
+        change: HealthEvent,
         is_shared: bool,
     ) {
         log_change(service, &backend, change, &reason);
@@ -83,7 +85,7 @@ impl Report {
     }
 
     /// Reports the critical problems that the verdicts have found.
-    pub(super) fn findings(&self, now: Instant, findings: Vec<Finding>, names: &Overrides) {
+    pub(super) fn findings(&self, now: Instant, findings: Vec<FailoverProblem>, names: &Overrides) {
         self.findings_reporter.report(now, findings.into_iter().map(|finding| describe(finding, names)));
     }
 
@@ -156,18 +158,18 @@ impl Report {
 }
 
 /// Logs a change of health, whatever the service's role.
-fn log_change(service: &str, backend: &BackendId, change: Change, reason: &str) {
+fn log_change(service: &str, backend: &BackendId, change: HealthEvent, reason: &str) {
     let address = BackendKey::of(backend);
     let backend = crate::logging::backend_field(backend);
     let healthy = change.after == Health::Healthy;
-    match (Change { role: None, ..change }).outcome() {
-        Some(Outcome::Healthy | Outcome::HasRole) => {
+    match (HealthEvent { role: None, ..change }).outcome() {
+        Some(ChangeMeaning::Healthy | ChangeMeaning::HasRole) => {
             tracing::info!(%service, %address, %backend, healthy, reason, "backend healthy");
         }
-        Some(Outcome::NotHealthyYet) => {
+        Some(ChangeMeaning::NotHealthyYet) => {
             tracing::warn!(%service, %address, %backend, healthy, reason, "new backend not healthy yet");
         }
-        Some(Outcome::Unhealthy | Outcome::LacksRole) => {
+        Some(ChangeMeaning::Unhealthy | ChangeMeaning::LacksRole) => {
             tracing::warn!(%service, %address, %backend, healthy, reason, "backend unhealthy");
         }
         None => {}
@@ -184,9 +186,9 @@ fn has_regular_standby(service: &ServiceSpec, health: &HealthTable) -> bool {
 }
 
 /// Words a finding of the verdicts as a problem for the operator.
-fn describe(finding: Finding, names: &Overrides) -> Condition {
+fn describe(finding: FailoverProblem, names: &Overrides) -> Condition {
     match finding {
-        Finding::SeveralPrimaries { service: key, backends, clients_wait } => {
+        FailoverProblem::SeveralPrimaries { service: key, backends, clients_wait } => {
             let service = names.service_name(key);
             let backends = backends.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
             let effect = if clients_wait { "new connections wait" } else { "all of them get connections" };
@@ -197,7 +199,7 @@ fn describe(finding: Finding, names: &Overrides) -> Condition {
             let about = (Code::SeveralPrimaries, phalanx_status::Subject::service(service));
             condition!(about, Severity::Warning, "several primaries", detail, %service, %backends)
         }
-        Finding::FailoverBlocked { backend: (key, backend), objector } => {
+        FailoverProblem::FailoverBlocked { backend: (key, backend), objector } => {
             let service = names.service_name(key);
             let name = names.describe(&Subject::Backend(key, backend));
             let detail = format!(
@@ -209,7 +211,7 @@ fn describe(finding: Finding, names: &Overrides) -> Condition {
             let about = (Code::FailoverBlocked, phalanx_status::Subject::backend(service, backend));
             condition!(about, Severity::Warning, "failover blocked by a peer", detail, %service, %backend, peer = %objector)
         }
-        Finding::FailoverDisputed((key, backend)) => {
+        FailoverProblem::FailoverDisputed((key, backend)) => {
             let service = names.service_name(key);
             let name = names.describe(&Subject::Backend(key, backend));
             let detail = format!(

@@ -12,7 +12,7 @@ use phalanx_forwarder::Draft;
 use crate::daemon::control::backends::planned;
 use crate::daemon::control::inboxes::Finished;
 use crate::daemon::control::{ControlDriver, nat_replies, reload};
-use crate::daemon::membership::Command;
+use crate::daemon::membership::MembershipCommand;
 use crate::daemon::reconcile::{Change, Configuration, Overlay, Selection};
 
 /// The tables of a rebuild, which a worker thread has prepared.
@@ -79,9 +79,11 @@ impl ControlDriver {
                 nat_replies::exchange(now, local, &mut self.nat_replies, &mut self.core, &self.links);
                 self.state.inputs.own.nat_replies = self.nat_replies.digest();
             }
-            Change::JoinWait(waits) => self.membership.command(Command::AwaitsHealthChecks(waits)),
-            Change::KeepsLeaseInPair(keeps) => self.membership.command(Command::KeepsLeaseInPair(keeps)),
-            Change::Metadata(metadata) => self.membership.command(Command::Metadata(*metadata)),
+            Change::JoinWait(waits) => self.membership.command(MembershipCommand::AwaitsHealthChecks(waits)),
+            Change::KeepsLeaseInPair(keeps) => {
+                self.membership.command(MembershipCommand::KeepsLeaseInPair(keeps))
+            }
+            Change::Metadata(metadata) => self.membership.command(MembershipCommand::Metadata(*metadata)),
             Change::Placements(selection) => self.advertising.set_placements(&selection.overlay),
             Change::Advertisements(selection) => self.advertising.update(now, &selection, self.core.view()),
             Change::Reloaded(outcome) => {
@@ -150,7 +152,7 @@ impl ControlDriver {
             self.monitors.handle_kubernetes_change(now);
             self.core.end_flows_of(new.configured.kubernetes.terminated_since(&old.configured.kubernetes));
         }
-        self.membership.command(Command::SharedSettings(new.shared_settings.clone()));
+        self.membership.command(MembershipCommand::SharedSettings(new.shared_settings.clone()));
         // The remaining settings can change only with the file.
         if !is_of_file {
             return;
@@ -161,10 +163,11 @@ impl ControlDriver {
         if old.file().forwarder.syn_flood_rate != file.forwarder.syn_flood_rate {
             self.forwarder.set_syn_flood_rate(file.forwarder.syn_flood_rate);
         }
-        self.membership.command(Command::Seeds(file.member.seeds.iter().map(|seed| seed.address).collect()));
+        self.membership
+            .command(MembershipCommand::Seeds(file.member.seeds.iter().map(|seed| seed.address).collect()));
         self.membership.set_remote_seeds(file);
         // Gossip first: it decrypts with every key of the file, so the order among members does not matter.
-        self.membership.command(Command::Keys(keys.clone()));
+        self.membership.command(MembershipCommand::Keys(keys.clone()));
         if old.sources.keys != *keys {
             self.core.set_keys(keys);
         }

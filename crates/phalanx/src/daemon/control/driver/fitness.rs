@@ -5,7 +5,7 @@
 
 use std::time::Instant;
 
-use phalanx_decisions::member::fitness::{Isolation, Reports};
+use phalanx_decisions::member::fitness::{Isolation, PeerServices};
 
 use crate::daemon::control::ControlDriver;
 use crate::daemon::control::inboxes::Finished;
@@ -14,7 +14,7 @@ use crate::daemon::peer_rpc;
 
 impl ControlDriver {
     /// Judges this member by what it observes and what its `peers` report, and puts the verdict in force.
-    pub(in crate::daemon::control) fn judge_fitness(&mut self, now: Instant, peers: &Reports) {
+    pub(in crate::daemon::control) fn judge_fitness(&mut self, now: Instant, peers: &PeerServices) {
         let query = self.observe(|reachability, observer| reachability.judge(now, observer, peers));
         let verdict = self.reachability.verdict.clone();
         self.core.set_cut_off(verdict.isolation == Isolation::CutOff);

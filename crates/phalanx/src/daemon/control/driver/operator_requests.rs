@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use phalanx_admin::{Action, Done, LeaveOrder, Refusal};
+use phalanx_admin::{Done, LeaveOrder, OperatorAction, Refusal};
 use phalanx_control::overrides::{MAX_RECORDS, OverrideRequest, Subject};
-use phalanx_decisions::actions::Actions;
+use phalanx_decisions::actions::ActionContext;
 use phalanx_decisions::handshakes::ejection;
 use phalanx_decisions::member::leave::resets_connections;
 use phalanx_flow::MemberId;
@@ -16,7 +16,7 @@ use crate::daemon::control::forgetting::Forgetting;
 use crate::daemon::control::inboxes::Finished;
 use crate::daemon::control::overrides::Confirmation;
 use crate::daemon::control::rebalance::Rebalance;
-use crate::daemon::membership::Command;
+use crate::daemon::membership::MembershipCommand;
 use crate::daemon::operator_request::{FlowFacts, Reply, Request};
 use crate::daemon::peer_rpc;
 use crate::daemon::queries::Rehearsal;
@@ -51,7 +51,7 @@ impl ControlDriver {
                 self.publish_status(Instant::now());
                 let _ = queued.send(());
             }
-            Request::TestPaths(request) => self.membership.command(Command::TestPaths(request)),
+            Request::TestPaths(request) => self.membership.command(MembershipCommand::TestPaths(request)),
             Request::Explain(key, reply) => {
                 drop(reply.send(FlowFacts::of(
                     &self.core,
@@ -64,11 +64,11 @@ impl ControlDriver {
     }
 
     /// Performs or refuses an operator's action. The reply may be delayed until the action completes.
-    fn act(&mut self, action: Action, reply: Reply) {
+    fn act(&mut self, action: OperatorAction, reply: Reply) {
         let actions = self.actions();
         let vips = || self.shared.advertiser.current().statuses_of_all_sites(actions.services);
         let prepared = match action {
-            Action::Leave(order) => {
+            OperatorAction::Leave(order) => {
                 return match self.order_leave(&order) {
                     Ok(done) if order.dry_run => {
                         let subjects = vec![Subject::Member(self.state.file().member.id.0)];
@@ -79,7 +79,7 @@ impl ControlDriver {
                     result => drop(reply.send(result)),
                 };
             }
-            Action::Drain(order) => match actions.prepare_drain(&order, vips) {
+            OperatorAction::Drain(order) => match actions.prepare_drain(&order, vips) {
                 Ok((requests, Done { warnings, .. })) if order.dry_run => {
                     let subjects = requests.into_iter().map(|request| request.subject).collect();
                     let has_deadline = order.deadline_ms.is_some();
@@ -88,7 +88,7 @@ impl ControlDriver {
                 }
                 prepared => prepared,
             },
-            Action::Forget(order) => {
+            OperatorAction::Forget(order) => {
                 let id = MemberId(order.member);
                 return match Forgetting::of(id, &self.state.file().member, &self.cluster, &self.known_members)
                 {
@@ -98,7 +98,7 @@ impl ControlDriver {
                     Err(refusal) => drop(reply.send(Err(refusal))),
                 };
             }
-            Action::Rebalance(order) => {
+            OperatorAction::Rebalance(order) => {
                 let rebalance = Rebalance {
                     file: self.state.file(),
                     services: &self.state.effective().services,
@@ -109,13 +109,13 @@ impl ControlDriver {
                 };
                 return rebalance.begin(order, reply);
             }
-            Action::Undrain(order) => actions.prepare_undrain(&order).map(|(requests, mut done)| {
+            OperatorAction::Undrain(order) => actions.prepare_undrain(&order).map(|(requests, mut done)| {
                 self.resume_after_undrain(&order, &mut done);
                 (requests, done)
             }),
-            Action::Weight(order) => actions.prepare_weight(&order),
-            Action::Block(order) => actions.prepare_block(&order),
-            Action::Unblock(order) => actions.prepare_unblock(&order),
+            OperatorAction::Weight(order) => actions.prepare_weight(&order),
+            OperatorAction::Block(order) => actions.prepare_block(&order),
+            OperatorAction::Unblock(order) => actions.prepare_unblock(&order),
         };
         match prepared {
             Ok((requests, done)) => self.set_overrides(requests, done, reply),
@@ -124,9 +124,9 @@ impl ControlDriver {
     }
 
     /// Collects the state against which an operator's action is validated.
-    fn actions(&self) -> Actions<'_> {
+    fn actions(&self) -> ActionContext<'_> {
         let effective = self.state.effective().of_all_sites();
-        Actions {
+        ActionContext {
             local: self.state.file().member.id,
             view: self.core.view(),
             cluster: Arc::clone(&self.cluster),

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use phalanx_control::Control;
-use phalanx_decisions::backends::{Context, Output, Paths, Peers, Verdicts};
+use phalanx_decisions::backends::{Context, Output, Paths, PeerViews, Verdicts};
 use phalanx_forwarder::engine::wall_ms;
-use phalanx_host::{Obstacle, Role};
+use phalanx_host::{DestinationKind, Obstacle};
 use phalanx_membership::View;
 
 use crate::daemon::control::ControlDriver;
@@ -61,7 +61,7 @@ impl ControlDriver {
     /// Tells the verdicts who the members are. `view` has those that share this member's row table.
     pub(in crate::daemon::control) fn update_peers(&mut self, view: Arc<View>) {
         let peers =
-            Peers { view, cluster: Arc::clone(&self.cluster), lost: self.known_members.lost_members() };
+            PeerViews { view, cluster: Arc::clone(&self.cluster), lost: self.known_members.lost_members() };
         self.with_verdicts(Instant::now(), |verdicts, context| verdicts.handle_peers(context, peers));
     }
 
@@ -74,7 +74,7 @@ impl ControlDriver {
         let mut paths = Paths::default();
         for destination in self.next_hops.unreachable() {
             paths.unreachable.insert(destination.address);
-            if destination.role == Role::Backend && destination.why != Obstacle::Resolving {
+            if destination.role == DestinationKind::Backend && destination.why != Obstacle::Resolving {
                 paths.failed_backends.insert(destination.address);
             }
             if matches!(destination.why, Obstacle::NoReply(_)) {

@@ -9,7 +9,9 @@ use phalanx_advertise::{Placements, Restriction};
 use phalanx_config::{CheckKey, EffectiveServices};
 use phalanx_control::Service;
 use phalanx_control::overrides::OverrideExchange;
-use phalanx_decisions::backends::{Checked, Context, HealthTable, Outcome, Peers, Subscriber, Verdicts};
+use phalanx_decisions::backends::{
+    CheckResult, Checked, Context, HealthTable, PeerViews, Subscriber, Verdicts,
+};
 use phalanx_flow::{BackendId, RankedBackend};
 use phalanx_forwarder::{Block, ServiceKey, Totals};
 use phalanx_membership::{Metadata, SharedSettings};
@@ -89,7 +91,7 @@ impl Member {
     /// Applies all changes, and returns their names.
     pub(super) fn turn(&mut self, now: Instant) -> Vec<&'static str> {
         let mut names = Vec::new();
-        let peers = Peers { view: Arc::clone(&self.state.inputs.view), ..Peers::default() };
+        let peers = PeerViews { view: Arc::clone(&self.state.inputs.view), ..PeerViews::default() };
         self.verdicts.handle_peers(&mut context(now, &mut OverrideExchange::default()), peers);
         while let Some(change) = self.state.poll_change(now, &self.verdicts) {
             names.push(self.apply(now, change));
@@ -114,7 +116,7 @@ impl Member {
         is_due: impl Fn(IpAddr) -> bool,
     ) {
         for (address, subscriber) in self.checks.iter().filter(|(address, _)| is_due(*address)) {
-            let outcome = if failing.contains(address) { Outcome::Rejected } else { Outcome::Passed };
+            let outcome = if failing.contains(address) { CheckResult::Rejected } else { CheckResult::Passed };
             let checked = Checked {
                 began: now,
                 ended: now,

@@ -1,4 +1,4 @@
-//! `cargo xtask reference`: writes the pages of `docs/reference` from the program.
+//! `cargo xtask reference`: writes the pages of `docs/reference`, and the lab's options, from the program.
 //!
 //! A page has an introduction that is edited in place, and generated parts. Each part lies between the lines
 //! `<!-- generated: NAME -->` and `<!-- end -->`.
@@ -28,16 +28,17 @@ const END: &str = "<!-- end -->\n";
 pub(crate) fn run(root: &Path, check: bool) -> Result<()> {
     let crates = root.join("crates");
     let pages = [
-        ("commands", Ok(commands::parts())),
-        ("configuration", configuration::parts(&crates)),
-        ("rest", rest::parts(&crates)),
-        ("metrics", metrics::parts(&crates)),
-        ("problems", Ok(problems::parts())),
-        ("log-events", log_events::parts(&crates)),
+        ("reference/commands", Ok(commands::parts())),
+        ("reference/configuration", configuration::parts(&crates)),
+        ("reference/rest", rest::parts(&crates)),
+        ("reference/metrics", metrics::parts(&crates)),
+        ("reference/problems", Ok(problems::parts())),
+        ("reference/log-events", log_events::parts(&crates)),
+        ("contributing/lab", Ok(commands::lab_parts())),
     ];
     let mut failures = 0;
     for (name, parts) in pages {
-        let page = format!("docs/reference/{name}.md");
+        let page = format!("docs/{name}.md");
         match parts.and_then(|parts| update(&root.join(&page), parts, check)) {
             Ok(()) => println!("ok   {page}"),
             Err(error) => {

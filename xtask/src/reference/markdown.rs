@@ -14,6 +14,16 @@ pub(super) fn table<const N: usize>(
     }
 }
 
+/// Returns the rows that all tables have, in the order of the first.
+pub(super) fn common_rows<Row: PartialEq>(tables: impl IntoIterator<Item = Vec<Row>>) -> Vec<Row> {
+    let mut tables = tables.into_iter();
+    let mut common = tables.next().unwrap_or_default();
+    for table in tables {
+        common.retain(|row| table.contains(row));
+    }
+    common
+}
+
 /// Returns the items as code, separated by commas.
 pub(super) fn code_list(items: impl IntoIterator<Item = impl std::fmt::Display>) -> String {
     items.into_iter().map(|item| format!("`{item}`")).collect::<Vec<_>>().join(", ")
@@ -49,7 +59,7 @@ pub(super) fn from_rustdoc(text: &str) -> String {
 /// Converts text that was written for a terminal. Flags become code, and markup outside backticks is escaped.
 pub(super) fn from_plain(text: &str) -> String {
     let word = |word: &str| {
-        let bare = word.trim_start_matches('(').trim_end_matches([' ', '\n', '.', ',', ':', ';', ')']);
+        let bare = word.trim_start_matches('(').trim_end_matches([' ', '\n', '.', ',', ':', ';', ')', ']']);
         if bare.starts_with("--") {
             word.replacen(bare, &format!("`{bare}`"), 1)
         } else {
@@ -72,5 +82,12 @@ mod tests {
         assert_eq!(table(["a"], [["x|y\nz".to_owned()]]), "| a |\n|---|\n| x\\|y z |\n\n");
         assert_eq!(from_plain("With --show: <a> `--b <c>`"), "With `--show`: \\<a> `--b <c>`");
         assert_eq!(from_rustdoc("[`A`] and [`b`](Self::b)."), "`A` and `b`.");
+        assert_eq!(from_plain("[default: that of --a]."), "[default: that of `--a`].");
+    }
+
+    #[test]
+    fn row_is_common_only_if_every_table_has_it() {
+        assert_eq!(common_rows([vec![1, 2, 3], vec![3, 2, 1], vec![1, 3]]), [1, 3]);
+        assert_eq!(common_rows([vec![1], vec![]]), [0; 0]);
     }
 }

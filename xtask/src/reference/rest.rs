@@ -1,20 +1,24 @@
 //! The routes and schemas of the admin API, from its OpenAPI document.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::Result;
 use serde_json::Value;
 
 use super::doc_comments::items;
-use super::markdown::{code_list, from_rustdoc, link_to, sentence, table};
+use super::markdown::{code_list, common_rows, from_rustdoc, link_to, sentence, table};
 use super::source_scan::crate_source;
 use super::{Parts, unless};
 
 /// The tags of the routes, in the order of the page. Routes with another tag come first.
 const TAGS: [&str; 3] = ["member", "actions", "catalog"];
 
-/// The statuses that any route with a token or a body can return. The page's introduction explains them once.
-const COMMON_STATUSES: [&str; 3] = ["401", "408", "413"];
+/// The statuses that mean the same on every route. The page's introduction explains them once.
+const COMMON_STATUSES: [&str; 5] = ["400", "401", "403", "408", "413"];
+
+/// The schema of an error's body, which the page's introduction names once.
+const ERROR: &str = "Problem";
 
 /// The schemas whose fields the configuration's page describes, each with its anchor there.
 const DEFINITIONS: [(&str, &str); 3] = [
@@ -27,6 +31,13 @@ struct Route<'a> {
     method: &'a str,
     path: &'a str,
     operation: &'a Value,
+}
+
+/// The rows that describe a route, or those that several routes share.
+struct Rows {
+    parameters: Vec<[String; 4]>,
+    /// Each status with its meaning.
+    responses: Vec<[String; 2]>,
 }
 
 pub(super) fn parts(crates: &Path) -> Result<Parts> {
@@ -43,15 +54,27 @@ pub(super) fn parts(crates: &Path) -> Result<Parts> {
     let undescribed = routes.iter().filter(|route| text(&route.operation["summary"]).is_empty());
     let problems: Vec<String> =
         undescribed.map(|route| format!("give the handler of {} a doc comment", route.heading())).collect();
-    let index = routes.iter().map(|route| {
-        [link_to(&route.heading()), route.rights().to_owned(), text(&route.operation["summary"])]
+    let index = ["none", "read", "write"].map(|right| {
+        let routes = routes.iter().filter(|route| route.rights() == right);
+        let links: Vec<String> = routes.map(|route| link_to(&route.heading())).collect();
+        [right.to_owned(), links.join(", ")]
     });
+    let changes: Vec<Rows> = routes.iter().filter(|route| route.changes_catalog()).map(Route::rows).collect();
+    let shared = Rows {
+        parameters: common_rows(changes.iter().map(|rows| rows.parameters.clone())),
+        responses: common_rows(changes.iter().map(|rows| rows.responses.clone())),
+    };
+    // This leaves out the types of the definitions' fields, which the configuration's page describes.
+    let mut used = BTreeSet::from(DEFINITIONS.map(|(name, _)| name));
+    collect_schemas(&document["paths"], &document, &mut used);
     let source = crate_source(&crates.join("admin")) + &crate_source(&crates.join("config"));
     let schemas = entries(&document["components"]["schemas"])
+        .filter(|(name, _)| used.contains(name))
         .map(|(name, schema)| schema_section(name, schema, &source));
     let parts = Parts::from([
-        ("index".to_owned(), table(["route", "right", "purpose"], index)),
-        ("routes".to_owned(), routes.iter().map(Route::section).collect()),
+        ("index".to_owned(), table(["right", "routes"], index)),
+        ("routes".to_owned(), routes.iter().map(|route| route.section(&shared)).collect()),
+        ("catalog".to_owned(), shared.text()),
         ("schemas".to_owned(), schemas.collect()),
     ]);
     unless(&problems, parts)
@@ -70,7 +93,12 @@ impl Route<'_> {
         }
     }
 
-    fn section(&self) -> String {
+    fn changes_catalog(&self) -> bool {
+        self.operation["tags"][0] == "catalog" && self.method != "get"
+    }
+
+    /// Returns the route's section. That of a change to the catalog links to the `shared` rows instead of repeating them.
+    fn section(&self, shared: &Rows) -> String {
         let operation = self.operation;
         let mut section = format!("### {}\n\n", self.heading());
         section +=
@@ -78,6 +106,17 @@ impl Route<'_> {
         if let Some(body) = body(&operation["requestBody"]) {
             section += &format!("Request body: {body}.\n\n");
         }
+        let mut rows = self.rows();
+        if self.changes_catalog() {
+            section += "It has the parameters and responses of all [catalog changes](#catalog-changes).\n\n";
+            rows.parameters.retain(|row| !shared.parameters.contains(row));
+            rows.responses.retain(|row| !shared.responses.contains(row));
+        }
+        section + &rows.text()
+    }
+
+    fn rows(&self) -> Rows {
+        let operation = self.operation;
         let parameters = elements(&operation["parameters"]).map(|parameter| {
             let required = if parameter["required"] == true { ", required" } else { "" };
             let example = parameter["example"].as_str().map(|example| format!("Example: `{example}`."));
@@ -88,17 +127,45 @@ impl Route<'_> {
                 format!("{} {}", text(&parameter["description"]), example.unwrap_or_default()),
             ]
         });
-        section += &table(["parameter", "in", "type", "description"], parameters);
         let responses =
             entries(&operation["responses"]).filter(|(status, _)| !COMMON_STATUSES.contains(status));
         let responses = responses.map(|(status, response)| {
             let headers = entries(&response["headers"])
                 .map(|(name, header)| format!(" Header `{name}`: {}", text(&header["description"])));
-            let meaning = text(&response["description"]) + &headers.collect::<String>();
-            [status.to_owned(), body(response).unwrap_or_default(), meaning]
+            let body = body(response).filter(|body| *body != link_to(ERROR)).map(|body| format!("{body}. "));
+            let meaning = body.unwrap_or_default() + &text(&response["description"]);
+            [status.to_owned(), meaning + &headers.collect::<String>()]
         });
-        section + &table(["status", "body", "meaning"], responses)
+        Rows { parameters: parameters.collect(), responses: responses.collect() }
     }
+}
+
+impl Rows {
+    fn text(self) -> String {
+        let responses = match self.responses.as_slice() {
+            [[status, response]] => paragraph(&format!("Status {status}: {response}")),
+            _ => table(["status", "response"], self.responses),
+        };
+        table(["parameter", "in", "type", "description"], self.parameters) + &responses
+    }
+}
+
+/// Adds the schemas that `value` refers to, also through other schemas. It does not enter those that are `found`
+/// already.
+fn collect_schemas<'a>(value: &'a Value, document: &'a Value, found: &mut BTreeSet<&'a str>) {
+    if let Some(name) = referenced(value)
+        && found.insert(name)
+    {
+        collect_schemas(&document["components"]["schemas"][name], document, found);
+    }
+    for child in entries(value).map(|(_, child)| child).chain(elements(value)) {
+        collect_schemas(child, document, found);
+    }
+}
+
+/// Returns the name of the schema that `schema` is a reference to.
+fn referenced(schema: &Value) -> Option<&str> {
+    schema["$ref"].as_str()?.rsplit('/').next()
 }
 
 /// Returns the type of a request's or response's body.
@@ -115,8 +182,11 @@ fn schema_section(name: &str, schema: &Value, source: &str) -> String {
     for part in std::iter::once(schema).chain(elements(&schema["allOf"])) {
         let fields = entries(&part["properties"]).map(|(field, property)| {
             let is_required = elements(&part["required"]).any(|required| required == field);
-            let optional = if is_required { "" } else { ", optional" };
-            [format!("`{field}`"), format!("{}{optional}", type_name(property)), description(property)]
+            let mut kind = type_name(property);
+            if !is_required {
+                kind = kind.replace(" or null", "") + ", optional";
+            }
+            [format!("`{field}`"), kind, description(property)]
         });
         section += &table(["field", "type", "description"], fields);
         if part["$ref"].is_string() {
@@ -151,7 +221,7 @@ fn description(schema: &Value) -> String {
 }
 
 fn type_name(schema: &Value) -> String {
-    if let Some((_, name)) = schema["$ref"].as_str().and_then(|reference| reference.rsplit_once('/')) {
+    if let Some(name) = referenced(schema) {
         return link_to(name);
     }
     let kinds = schema["type"].as_str().into_iter().chain(elements(&schema["type"]).map(string));
@@ -186,4 +256,44 @@ fn elements(array: &Value) -> impl Iterator<Item = &Value> {
 fn entries(object: &Value) -> impl Iterator<Item = (&str, &Value)> {
     let entries = object.as_object().into_iter().flatten().map(|(key, value)| (key.as_str(), value));
     entries.collect::<std::collections::BTreeMap<_, _>>().into_iter()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_catalog_change_leaves_the_shared_rows_out() {
+        let operation = |meaning: &str| {
+            json!({
+                "tags": ["catalog"],
+                "parameters": [{ "name": "force", "in": "query" }],
+                "responses": { "400": { "description": "Malformed" }, "409": { "description": meaning } },
+            })
+        };
+        let shared = Route { method: "put", path: "/a", operation: &operation("Refused") }.rows();
+        let section = |method: &str, meaning: &str| {
+            Route { method, path: "/b", operation: &operation(meaning) }.section(&shared)
+        };
+
+        let change = section("put", "Refused");
+        assert!(change.contains("#catalog-changes") && !change.contains("force") && !change.contains("409"));
+        assert!(section("put", "Busy").contains("Status 409: Busy."));
+        let read = section("get", "Refused");
+        assert!(read.contains("`force`") && read.contains("Status 409: Refused.") && !read.contains("400"));
+    }
+
+    #[test]
+    fn schemas_are_followed_through_others_but_not_through_known_ones() {
+        let to = |name: &str| json!({ "$ref": format!("#/components/schemas/{name}") });
+        let document = json!({
+            "paths": [to("Tree"), to("Known")],
+            "components": { "schemas": { "Tree": { "oneOf": [to("Tree"), to("Leaf")] }, "Known": to("Hidden") } },
+        });
+        let mut found = BTreeSet::from(["Known"]);
+        collect_schemas(&document["paths"], &document, &mut found);
+        assert_eq!(Vec::from_iter(found), ["Known", "Leaf", "Tree"]);
+    }
 }

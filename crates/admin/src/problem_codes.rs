@@ -87,21 +87,21 @@ codes! {
     /// backends serve them, and while the backend is ejected.
     /// Members judge the handshakes of the last 48 s, so a warning can remain until 70 s after the repair.
     /// See [clients cannot connect](../on-call/symptoms.md#clients-cannot-connect-although-the-backends-are-healthy), and
-    /// [ejection](../operate/failed-backends.md#backends-that-pass-their-checks-and-fail-their-clients).
+    /// [ejection](../operate/handle-failed-backends.md#backends-that-pass-their-checks-and-fail-their-clients).
     BackendHandshakesFail = "backend_handshakes_fail" Critical clear_after 15
         "Some or all handshakes with one backend do not complete, while those with others do"
         "Unless the server is only restarting, drain the backend and compare it with one that works, starting from the likely causes that the problem names";
     /// Members report it only if a `dns` check, or a `udp` check with an expected reply, passes on the backends' own port.
     /// They count replies by service, so they do not notice if only some backends' replies are missing.
-    /// See [NAT](../set-up/nat.md#set-it-up).
+    /// See [NAT](../set-up/use-nat.md#set-it-up).
     ServiceRepliesMissing = "service_replies_missing" Critical clear_after 10
         "Clients' datagrams reach a UDP service with NAT, but no reply passes a member"
         "Route the backends' replies through the service's `gateway`, and let the servers admit the clients";
-    /// It has [`on_recovery = "manual"`](../operate/failed-backends.md#databases).
+    /// It has [`on_recovery = "manual"`](../operate/handle-failed-backends.md#databases).
     BackendStaysDrained = "backend_stays_drained" Warning
         "A backend has failed, and stays drained although it may have recovered"
         "Run `phalanx undrain` when it may take connections again";
-    /// See [drains during a partition](sites.md#automatic-drains-during-a-partition).
+    /// See [drains during a partition](site-failures.md#automatic-drains-during-a-partition).
     FailoverDisputed = "failover_disputed" Critical
         "Some members have failed over from a backend that worked for others, as in a partition, so two servers may have taken writes"
         "Compare the servers' data; then run `phalanx drain` for the backend to confirm the failover, or `phalanx undrain` to return to it";
@@ -109,21 +109,21 @@ codes! {
     FailoverBlocked = "failover_blocked" Critical
         "A service's only writer, or a backend with `on_recovery`, fails one member's checks but not another's, and that member cannot step aside, so it ignores new connections"
         "Mend that member's path to the backend, or run `phalanx drain` for the backend to fail over";
-    /// See [databases](../operate/failed-backends.md#databases).
+    /// See [databases](../operate/handle-failed-backends.md#databases).
     SeveralPrimaries = "several_primaries" Critical
         "Several backends of a service with `primary_only` have been healthy for 5 s. New connections wait, also for a former primary that hangs. Where `single_primary` does not apply, all get connections"
         "Stop, demote or drain the false primary. If several servers may take writes, set `primary_only = false`";
     /// The problem is a warning for its first 8 s, in which a server may restart.
-    /// See [failed backends](../operate/failed-backends.md).
+    /// See [failed backends](../operate/handle-failed-backends.md).
     ServiceFailsOpen = "service_fails_open" Critical
         "No backend of a service is healthy, so all of them are used"
         "Repair the backends; `phalanx services` shows why their checks fail";
     /// With `all_down = "refuse"`, the problem is reported at once, and is a warning for its first 8 s, which cover a switchover.
-    /// See [failed backends](../operate/failed-backends.md).
+    /// See [failed backends](../operate/handle-failed-backends.md).
     ServiceHasNoBackend = "service_has_no_backend" Critical raise_after 5
         "A service has no usable backend, so it serves no new connections"
         "Repair, undrain or add a backend";
-    /// See [failed backends](../operate/failed-backends.md).
+    /// See [failed backends](../operate/handle-failed-backends.md).
     ServiceOnSpares = "service_on_spares" Warning
         "No regular backend of a service is usable, so new connections go to its spares"
         "Repair or undrain the regular backends";
@@ -136,7 +136,7 @@ codes! {
     SourcesRunLow = "sources_run_low" Warning clear_after 30
         "A backend with source NAT has over half of the connections that its source prefix allows"
         "Add backends, or use a prefix of 16 addresses";
-    /// See [backends that stand by](sites.md#backends-that-stand-by).
+    /// See [backends that stand by](site-failures.md#backends-that-stand-by).
     SourcePrefixBlocked = "source_prefix_blocked" Warning
         "A spare or a backend at another site answers a member's checks but not the source prefix, so a failover to it would fail"
         "Admit the prefix in the firewalls of the WAN and of the server, and route it back to the members";
@@ -150,7 +150,7 @@ codes! {
         "A member cannot deliver a service's replies to its clients"
         "Check that member's routes and links to the clients";
     /// The problem is a warning, unless the program keeps returning to the front and no other member takes over within 8 s.
-    /// See [other tc programs](../reference/forwarders.md#other-tc-programs).
+    /// See [other tc programs](tc-and-xdp.md#other-tc-programs).
     ForwarderBypassed = "forwarder_bypassed" Critical
         "Another tc program has attached in front of a member's, and has passed its packets to the host"
         "Make that program return TC_ACT_UNSPEC for the packets that it does not handle, or attach it last";
@@ -187,7 +187,7 @@ codes! {
     VipNotAdvertised = "vip_not_advertised" Critical raise_after 5
         "No member advertises a VIP, although some are configured to"
         "Remove the cause that the problem names; `phalanx status` shows it for each member";
-    /// For a gateway, see [NAT](../set-up/nat.md#warnings).
+    /// For a gateway, see [NAT](../set-up/use-nat.md#warnings).
     VipOffLink = "vip_off_link" Warning
         "A VIP or a NAT gateway is on none of a member's subnets, so it cannot answer ARP or NDP for it"
         "Correct the address or `forwarder.interfaces`";
@@ -234,7 +234,7 @@ codes! {
 
     /// `phalanx problems` and the web UI show it in place of the problems about that site's members.
     /// It is critical if the site has a VIP of its own, and its servers answer for 10 s while none of its members does.
-    /// See [unreachable sites](sites.md#unreachable-sites).
+    /// See [unreachable sites](site-failures.md#unreachable-sites).
     SiteUnreachable = "site_unreachable" Warning raise_after 3
         "A member reaches no member of another site"
         "Check the link between the sites, and the members there; `phalanx members` shows which other sites still reach it";
@@ -253,7 +253,7 @@ codes! {
         "A member or its site has retired with `phalanx leave --reset`, so the member puts no service in force"
         "Stop the member; or check the stored services, and run `phalanx apply` or `phalanx undrain --member` at its site";
     /// That is a pause of a second, or three of 0.15 s within a minute.
-    /// See [members without CPU time](../on-call/limits.md#members-without-cpu-time).
+    /// See [members without CPU time](limits.md#paused-members).
     MemberPaused = "member_paused" Warning clear_after 60
         "A member did not run for a while, so its clients waited and its peers may have taken over"
         "Give its machine CPU time and memory of its own, remove CPU limits, and drain the member before a snapshot or a live migration";
@@ -366,7 +366,7 @@ codes! {
     SlowForwarding = "slow_forwarding" Warning raise_after 2
         "An interface has a setting or a driver that slows forwarding"
         "Change what the problem names";
-    /// See [NAT](../set-up/nat.md#warnings).
+    /// See [NAT](../set-up/use-nat.md#warnings).
     NatHostSetup = "nat_host_setup" Warning
         "A member's host lacks a sysctl or a route that NAT replies need"
         "Set the sysctl or restore the route that the problem names";

@@ -75,7 +75,7 @@ impl Limit {
             Self::YoungConnection => "reference/limits.md#young-connections",
             Self::TwoBackendsAnswer => "reference/failed-backends.md#new-connections",
             Self::RefusalDuringHandover => "reference/nat.md#what-is-not-retried",
-            Self::PartitionMerge => "on-call/limits.md#what-can-break-connections",
+            Self::PartitionMerge => "reference/limits.md#what-can-break-connections",
             Self::TunnelEndRestarts => "reference/floating-ip.md#failures",
         }
     }

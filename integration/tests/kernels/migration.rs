@@ -144,7 +144,7 @@ impl Migration {
         let [old, standby, first, second] = [5, 6, 11, 12].map(|number| {
             let host = host(number);
             if method == Method::Nat {
-                // The requirements in docs/set-up/nat.md, for clients and backends on one interface.
+                // The requirements in docs/set-up/use-nat.md, for clients and backends on one interface.
                 host.sysctl(&[
                     ("net/ipv4/ip_forward", "1"),
                     ("net/ipv4/conf/all/send_redirects", "0"),

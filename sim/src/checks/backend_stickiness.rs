@@ -165,7 +165,7 @@ fn is_within_reach(world: &World, packet: &Packet) -> bool {
 }
 
 /// Returns true if the only member with the connection's record was lost before replicating it, and the packet followed
-/// the record of the tuple's previous connection (docs/on-call/limits.md).
+/// the record of the tuple's previous connection (docs/reference/limits.md).
 fn is_mistaken_for_previous_connection(world: &World, packet: &Packet) -> bool {
     let flow = &world.flows[packet.flow];
     let knows = |node| {

@@ -81,7 +81,7 @@ fn lost_connections_are_reset_promptly_but_not_by_a_member_that_was_cut_off() {
     assert!(!breaks(exposed, None));
 }
 
-/// The limit "the members are partitioned for over 2 s, and both receive traffic" of docs/on-call/limits.md: a packet at
+/// The limit "the members are partitioned for over 2 s, and both receive traffic" of docs/reference/limits.md: a packet at
 /// the side without its record resets the connection, until the sides have merged.
 #[test]
 fn seed_638_breaks_connections_only_while_both_sides_of_a_partition_serve() {

@@ -12,7 +12,7 @@ use super::super::topology::SERVICE_PORT;
 use super::super::traffic::Broken;
 use super::Lab;
 
-/// The longest partitions that break no connection, by the members' profile (docs/on-call/limits.md).
+/// The longest partitions that break no connection, by the members' profile (docs/reference/limits.md).
 const TOLERATED_ON_LAN: Duration = Duration::from_secs(2);
 const TOLERATED_ON_WAN: Duration = Duration::from_secs(6);
 

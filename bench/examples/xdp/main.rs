@@ -4,7 +4,7 @@
 //!  test runs    BPF_PROG_TEST_RUN ─► harness ─► tail call ─► one program              ns/packet
 //!  live frames  generate ─► near0 ══ far0: reflect, minimal or phalanx ─► XDP_TX ─► near0: sink   packets/s
 //! ```
-//! Each object runs in its own network namespace, which ends with the process. See docs/performance.md.
+//! Each object runs in its own network namespace, which ends with the process. See docs/contributing/benchmarks.md.
 //! `--only NAME --object ONE --object OTHER` compares builds of the program in one run.
 
 mod contender;

@@ -338,7 +338,7 @@ fn two_sites_that_answer_for_one_vip_are_a_problem() {
     eventually("the conflict has ended", || !sites.problems(1).contains("vip_conflict"));
 }
 
-/// Prints the figure of docs/performance.md. `PHALANX_SITES` sets the number of sites, each of two members.
+/// Prints the figure of docs/contributing/benchmarks.md. `PHALANX_SITES` sets the number of sites, each of two members.
 #[test]
 fn idle_sites_exchange_only_gossip_and_quic() {
     let count: u32 = std::env::var("PHALANX_SITES").map_or(3, |count| count.parse().expect("a number"));

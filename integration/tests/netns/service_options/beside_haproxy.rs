@@ -1,5 +1,5 @@
 //! The spread of load by three members, beside one HAProxy with the same four backends. It prints the table in
-//! docs/performance.md.
+//! docs/contributing/benchmarks.md.
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpStream};

@@ -527,9 +527,9 @@ pub struct LogConfig {
     ///
     /// Default: `"text"`.
     pub format: LogFormat,
-    /// The least severe events that are logged. `off` hides even errors. Unknown levels and log targets are rejected.
-    /// The environment variable `PHALANX_LOG` takes precedence unless it is empty. The Kubernetes client logs only if
-    /// the filter names `kube_client`.
+    /// The least severe events that are logged. `off` hides even errors. An unknown level is rejected, whereas an
+    /// unknown target in a filter is only a warning. The environment variable `PHALANX_LOG` takes precedence unless it is
+    /// empty. The Kubernetes client logs only if the filter names `kube_client`.
     ///
     /// Value: `"off"`, `"error"`, `"warn"`, `"info"`, `"debug"`, `"trace"`, or a filter such as `"info,phalanx=debug"`.
     /// Default: `"info"`.

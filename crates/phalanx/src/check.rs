@@ -386,7 +386,7 @@ mod tests {
         for page in [
             include_str!("../../../README.md"),
             include_str!("../../../docs/start/quick-start.md"),
-            include_str!("../../../docs/set-up/from-haproxy.md"),
+            include_str!("../../../docs/set-up/shared-machines.md"),
         ] {
             let examples: Vec<&str> =
                 page.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();

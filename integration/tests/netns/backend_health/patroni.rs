@@ -11,7 +11,7 @@ use phalanx_lab::netns::Netns;
 
 use super::postgresql::Session;
 
-const MANUAL: &str = include_str!("../../../../docs/set-up/from-haproxy.md");
+const MANUAL: &str = include_str!("../../../../docs/set-up/shared-machines.md");
 const POLL: Duration = Duration::from_millis(500);
 
 /// Patroni and its server. Both end when this is dropped.
@@ -76,14 +76,16 @@ fn start_etcd(netns: &Netns, directory: &Path, address: IpAddr) -> KillOnDrop {
     KillOnDrop(netns.spawn(etcd.stderr(Stdio::null())).expect("etcd starts"))
 }
 
-/// Returns the manual's services with the site's addresses.
+/// Returns the manual's services with the site's addresses, and without their third server.
 fn services(site: &Site) -> String {
     let recipe =
         MANUAL.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next()).expect("the recipe");
-    recipe
+    let lines: Vec<&str> = recipe.lines().filter(|line| !line.contains("\"db3\"")).collect();
+    (lines.join("\n") + "\n")
+        .replace("port = 5000", &format!("port = {PORT}"))
         .replace("\"10.0.1.100\"", &format!("\"{}\"", site.vip(PORT).ip()))
-        .replace("\"10.0.1.21\"", &format!("\"{}\"", site.backend_address(1)))
-        .replace("\"10.0.1.22\"", &format!("\"{}\"", site.backend_address(2)))
+        .replace("\"10.0.1.11\"", &format!("\"{}\"", site.backend_address(1)))
+        .replace("\"10.0.1.12\"", &format!("\"{}\"", site.backend_address(2)))
 }
 
 #[test]

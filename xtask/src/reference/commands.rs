@@ -30,9 +30,9 @@ pub(super) fn parts() -> Parts {
     let program = program();
     let commands = leaves(&program);
     let shared = Shared::of(&program);
-    let index = commands.iter().map(|command| [link_to(&heading(command)), text(command.get_about())]);
+    let index: Vec<String> = commands.iter().map(|command| link_to(&heading(command))).collect();
     Parts::from([
-        ("index".to_owned(), table(["command", "purpose"], index)),
+        ("index".to_owned(), index.join(", ")),
         ("commands".to_owned(), commands.iter().map(|command| section(command, &shared)).collect()),
         ("connection".to_owned(), options(shared.connection)),
         ("json".to_owned(), options(shared.json)),
@@ -105,13 +105,13 @@ fn after_help(command: &Command) -> String {
 
 fn section(command: &Command, shared: &Shared) -> String {
     let usage = command.clone().render_usage().to_string();
-    let usage: Vec<&str> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
-    let mut section = format!(
-        "## {}\n\n{}\n\n```text\n{}\n```\n\n",
-        heading(command),
-        text(command.get_long_about().or(command.get_about())),
-        usage.join("\n"),
-    );
+    let usage = usage.trim_start_matches("Usage:").lines().map(str::trim).collect::<Vec<_>>().join("\n");
+    let about = text(command.get_long_about().or(command.get_about()));
+    let mut section = format!("## {}\n\n{about}\n\n", heading(command));
+    // The heading is enough for a command without required or positional arguments.
+    if usage != format!("{} [OPTIONS]", heading(command).trim_matches('`')) {
+        section += &format!("```text\n{usage}\n```\n\n");
+    }
     if command.get_name() == LAB {
         return section + "The contributors' page has [its options](../contributing/lab.md#options).\n\n";
     }

@@ -35,7 +35,7 @@ struct Route<'a> {
 
 /// The rows that describe a route, or those that several routes share.
 struct Rows {
-    parameters: Vec<[String; 4]>,
+    parameters: Vec<[String; 3]>,
     /// Each status with its meaning.
     responses: Vec<[String; 2]>,
 }
@@ -118,12 +118,15 @@ impl Route<'_> {
     fn rows(&self) -> Rows {
         let operation = self.operation;
         let parameters = elements(&operation["parameters"]).map(|parameter| {
-            let required = if parameter["required"] == true { ", required" } else { "" };
+            let note = match string(&parameter["in"]) {
+                "query" if parameter["required"] == true => ", required".to_owned(),
+                "query" => String::new(),
+                place => format!(", {place}"),
+            };
             let example = parameter["example"].as_str().map(|example| format!("Example: `{example}`."));
             [
                 format!("`{}`", string(&parameter["name"])),
-                format!("{}{required}", string(&parameter["in"])),
-                type_name(&parameter["schema"]).replace(" or null", ""),
+                type_name(&parameter["schema"]).replace(" or null", "") + &note,
                 format!("{} {}", text(&parameter["description"]), example.unwrap_or_default()),
             ]
         });
@@ -146,7 +149,7 @@ impl Rows {
             [[status, response]] => paragraph(&format!("Status {status}: {response}")),
             _ => table(["status", "response"], self.responses),
         };
-        table(["parameter", "in", "type", "description"], self.parameters) + &responses
+        table(["parameter", "type", "description"], self.parameters) + &responses
     }
 }
 

@@ -14,6 +14,7 @@ mod doubt;
 mod drains;
 pub mod health_events;
 mod inputs;
+mod knowledge;
 pub mod missing_replies;
 mod outage;
 pub mod pins;
@@ -35,7 +36,8 @@ pub use doubt::LONG_PAUSE;
 pub use drains::provisional::{needs_every_choice, route};
 pub use inputs::{Context, LostMember, MemberServices, Paths, PeerViews};
 pub use selection::{
-    Fallback, HealthTable, Selection, Usable, expected_failures, expects_vacancy, prefers_site,
+    Fallback, HealthTable, InForce, Selection, Usable, expected_failures, expects_vacancy, lacking_roles,
+    prefers_site,
 };
 pub use server_state::ServerState;
 pub use verdicts::{FailoverProblem, Output, Verdicts};

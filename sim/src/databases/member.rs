@@ -153,7 +153,7 @@ impl World<'_> {
             checks,
             configured,
             services,
-            selection: Selection::default(),
+            selection: first.clone(),
             failed: Vec::new(),
             is_withheld: false,
             is_rebuilding: false,
@@ -372,7 +372,7 @@ impl World<'_> {
         let services = Arc::clone(&process.services);
         let mut failed = Vec::new();
         self.with_verdicts(member, |verdicts, context| {
-            failed = verdicts.handle_in_force(context, &services, &selection)
+            failed = verdicts.handle_in_force(context, &services, &selection).failed
         });
         let Some(process) = self.machines[member].process.as_mut() else { return };
         process.gossip.membership.set_awaits_health_checks(clock, selection.awaits_first_results);

@@ -178,15 +178,20 @@ impl BackendVerdicts {
     pub(super) fn select(&mut self, clock: Instant) -> (Selection, &[FailedBackends]) {
         let services = Arc::clone(&self.services);
         let selection = self.verdicts.select(clock, &services, false);
-        self.failed =
-            self.with(clock, |verdicts, context| verdicts.handle_in_force(context, &services, &selection));
+        self.failed = self
+            .with(clock, |verdicts, context| verdicts.handle_in_force(context, &services, &selection))
+            .failed;
         (selection, &self.failed)
     }
 
     /// Selects the backends, and passes them to the packet path. Returns the time of the next step of a slow start.
     pub(super) fn install(&mut self, clock: Instant, control: &mut Control) -> Option<Instant> {
-        let (selection, _) = self.select(clock);
-        selection.install(clock, &self.failed, control);
+        let services = Arc::clone(&self.services);
+        let selection = self.verdicts.select(clock, &services, false);
+        let in_force =
+            self.with(clock, |verdicts, context| verdicts.handle_in_force(context, &services, &selection));
+        in_force.install(clock, control);
+        self.failed = in_force.failed;
         selection.slow_start.poll_timeout()
     }
 }

@@ -282,7 +282,8 @@ fn targets(services: &[ServiceSpec], own: IpAddr) -> impl Iterator<Item = Target
         let backends =
             service.backends.iter().filter(move |backend| backend.member.is_none() || backend.address == own);
         backends.filter_map(|backend| {
-            let (health, key) = (service.health_of(backend)?, service.check_key(backend)?);
+            let health = service.health_of(backend)?;
+            let key = service.check_key(backend)?;
             let thresholds = Thresholds { rise: health.rise, fall: health.fall };
             Some(Target {
                 id: (service.key(), key.backend),

@@ -3,6 +3,7 @@
 mod database_roles;
 mod health_table;
 pub(crate) mod primaries;
+pub(crate) mod selector;
 pub(crate) mod silent_sites;
 mod site_preference;
 mod usable_backends;
@@ -17,7 +18,7 @@ use phalanx_control::{Control, FailedBackends};
 use phalanx_flow::{BackendId, RankedBackend};
 use phalanx_forwarder::ServiceKey;
 
-pub use self::database_roles::{expected_failures, expects_vacancy};
+pub use self::database_roles::{expected_failures, expects_vacancy, lacking_roles};
 pub use self::health_table::HealthTable;
 use self::silent_sites::{leave_out, leave_out_lost_sites};
 pub use self::site_preference::prefers_site;
@@ -25,7 +26,10 @@ pub use self::usable_backends::{Fallback, Usable};
 use crate::backends::{Health, MemberServices};
 
 /// The backends for new flows at one time, with one list per service.
-#[derive(Clone, Debug, Default)]
+///
+/// Only [`Verdicts::select`](super::Verdicts::select) makes one, or [`Self::first`] before the member has verdicts.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct Selection {
     /// The health from which the lists follow.
     pub health: Arc<HealthTable>,
@@ -43,13 +47,20 @@ pub struct Selection {
     pub awaits_first_results: bool,
 }
 
+/// A selection that the verdicts have put in force, and that the packet path has yet to get.
+pub struct InForce<'a> {
+    pub(super) selection: &'a Selection,
+    /// Each service's failed backends.
+    pub failed: Vec<FailedBackends>,
+}
+
 /// What a member knows of the other sites.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Cuts {
+struct Cuts {
     /// The sites whose members are all confirmed dead.
-    pub(crate) lost_sites: BTreeSet<String>,
+    lost_sites: BTreeSet<String>,
     /// The backends that have passed no check since their site fell silent.
-    pub(crate) unconfirmed: BTreeSet<(ServiceKey, BackendId)>,
+    unconfirmed: BTreeSet<(ServiceKey, BackendId)>,
 }
 
 impl Selection {
@@ -59,7 +70,7 @@ impl Selection {
         Self::new(now, services, health, &Cuts::default(), SlowStart::default(), true)
     }
 
-    pub(crate) fn new(
+    fn new(
         now: Instant,
         services: &MemberServices,
         health: HealthTable,
@@ -110,20 +121,23 @@ impl Selection {
             slow_start,
         }
     }
+}
 
-    /// Passes the selection and each service's `failed` backends to the packet path.
-    pub fn install(&self, now: Instant, failed: &[FailedBackends], core: &mut Control) {
+impl InForce<'_> {
+    /// Passes the selection and the failed backends to the packet path.
+    pub fn install(&self, now: Instant, core: &mut Control) {
+        let Self { selection, failed } = self;
         if core.has_begun_final_reset() {
             return;
         }
         // A backend's evictions must end before it gets new connections.
         core.end_evictions(failed);
-        if !core.planner().slots_that_would_change(&self.usable).is_empty() {
-            core.set_usable(now, &self.usable);
+        if !core.planner().slots_that_would_change(&selection.usable).is_empty() {
+            core.set_usable(now, &selection.usable);
         }
-        core.set_usable_by_site(now, &self.by_site);
+        core.set_usable_by_site(now, &selection.by_site);
         core.set_failed(now, failed);
-        core.set_refusing(self.refusing.iter().copied());
-        core.set_undecided_writers(&self.undecided_writers);
+        core.set_refusing(selection.refusing.iter().copied());
+        core.set_undecided_writers(&selection.undecided_writers);
     }
 }

@@ -9,6 +9,8 @@
 //! | does not find it unhealthy | an objection, until the peer withdraws it, leaves or is confirmed dead |
 //! | is silent | a reason to wait, for [`PATIENCE`] |
 
+pub(crate) mod own_votes;
+
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

@@ -13,12 +13,15 @@ use std::time::{Duration, Instant};
 
 use phalanx_config::{BackendSpec, OnRecovery, ServiceSpec};
 use phalanx_control::overrides::{Override, Overrides, Subject};
+use phalanx_flow::BackendId;
 use phalanx_forwarder::{BackendKey, ServiceKey};
 
 use crate::backends::checks::Latest;
+use crate::backends::drains::Drains;
+use crate::backends::knowledge::Knowledge;
 use crate::backends::selection::primaries::rivals;
-use crate::backends::votes::Tally;
-use crate::backends::{Health, HealthTable, ServiceBackend, Verdicts};
+use crate::backends::votes::{Tally, Votes};
+use crate::backends::{Health, HealthTable, ServiceBackend};
 
 /// A server without a successor loses its connections once it has been unhealthy for this long, so that no pool hangs. A stall
 /// or a cut of the WAN that a database survives is shorter: Patroni's lease lasts 30 s.
@@ -100,43 +103,32 @@ impl Writers {
     fn settled(&self, service: &ServiceSpec) -> Option<&Writer> {
         self.services.get(&service.key()).filter(|writer| writer.is_settled() && service.resets_on_move())
     }
-}
 
-impl Writer {
-    fn is_settled(&self) -> bool {
-        !self.in_use.is_empty() && self.in_use == self.candidates
+    /// Marks in `health` the servers of the databases that must get no new connection yet.
+    pub(crate) fn withhold(
+        &self,
+        known: &Knowledge,
+        drains: &Drains,
+        services: &[ServiceSpec],
+        health: &mut HealthTable,
+    ) {
+        for service in services.iter().filter(|service| is_database(service)) {
+            health.withhold(service.key(), possible_second_writers(known, drains, service, health));
+            self.await_agreement(known, service, health);
+        }
     }
 
-    fn note_wait(&mut self, now: Instant) {
-        let waits = !self.candidates.is_empty() && !self.is_settled();
-        self.waits_since = waits.then(|| self.waits_since.unwrap_or(now));
-    }
-
-    /// Iterates over the servers that no member may use if this one is to use its candidates.
-    fn others<'a>(&'a self, service: &'a ServiceSpec) -> impl Iterator<Item = &'a BackendSpec> {
-        service.backends.iter().filter(|backend| {
-            !self.candidates.contains(&backend.key()) && !self.provisional.contains(&backend.key())
-        })
-    }
-
-    /// Returns true if the server would take the place of the candidates as soon as it is usable.
-    fn is_outranked_by(&self, service: &ServiceSpec, server: &BackendSpec) -> bool {
-        self.candidates.first().is_some_and(|candidate| service.prefers(server.key(), *candidate))
-    }
-}
-
-impl Verdicts {
     /// Withholds the selected servers on which the members have not agreed, and keeps the server in use meanwhile.
-    pub(crate) fn await_agreement(&self, service: &ServiceSpec, health: &mut HealthTable) {
+    fn await_agreement(&self, known: &Knowledge, service: &ServiceSpec, health: &mut HealthTable) {
         if !needs_agreement(service) {
             return;
         }
-        let writer = self.next_writer(service, health);
+        let writer = self.next_writer(known, service, health);
         let ids = |keys: &[BackendKey]| -> Vec<_> {
             let servers = service.backends.iter().filter(|backend| keys.contains(&backend.key()));
             servers.map(|backend| service.backend_id(backend)).collect()
         };
-        let mut waiting = self.selected_servers(service, health);
+        let mut waiting = selected_servers(known, service, health);
         waiting.retain(|server| !writer.in_use.contains(server));
         if waiting.is_empty() {
             return;
@@ -150,9 +142,10 @@ impl Verdicts {
 
     /// Takes the `services` and the `health` that are about to be in force. Returns the services in which that selection
     /// uses a server on which the members have not agreed, as one from before a pause may.
-    pub(crate) fn update_writers(
+    pub(crate) fn update(
         &mut self,
         now: Instant,
+        known: &Knowledge,
         services: &[ServiceSpec],
         health: &HealthTable,
         overrides: &Overrides,
@@ -172,7 +165,7 @@ impl Verdicts {
                 service: position,
                 provisional: with_override(&|set| set.is_provisional() && set.is_active(now)),
                 excused: with_override(&Override::is_provisional),
-                ..self.next_writer(service, health)
+                ..self.next_writer(known, service, health)
             };
             writer.note_wait(now);
             let mut weights = service.backends.iter().zip(health.usable(service).weights);
@@ -186,75 +179,75 @@ impl Verdicts {
             }
             writers.insert(key, writer);
         }
-        self.writers.services = writers;
+        self.services = writers;
         unagreed
     }
 
     /// Finds the failed servers that lose their connections even without a successor: those that deny or refuse a role check,
     /// and those that have been unhealthy for [`ABANDONED_AFTER`]. Returns true if they have changed.
-    pub(crate) fn find_abandoned(&mut self, now: Instant) -> bool {
-        let earlier = std::mem::take(&mut self.writers.unhealthy_since);
+    pub(crate) fn find_abandoned(&mut self, now: Instant, known: &Knowledge) -> bool {
+        let earlier = std::mem::take(&mut self.unhealthy_since);
         let mut abandoned = BTreeSet::new();
-        for service in self.services.served.iter().filter(|service| service.enforces_one_writer()) {
+        for service in known.services.served.iter().filter(|service| service.enforces_one_writer()) {
             for backend in &service.backends {
                 let server = (service.key(), backend.key());
-                let id = service.backend_id(backend);
-                if !self.health().is_unhealthy(server.0, id) {
+                if !known.is_unhealthy(service, backend) {
                     continue;
                 }
                 let since = earlier.get(&server).copied().unwrap_or(now);
-                self.writers.unhealthy_since.insert(server, since);
+                self.unhealthy_since.insert(server, since);
                 let has_wrong_role = service.is_primary_only()
-                    && self.checks.own_result(server.0, id).is_some_and(|check| check.has_wrong_answer());
+                    && known.own_result(service, backend).is_some_and(|check| check.has_wrong_answer());
                 if has_wrong_role || now >= since + ABANDONED_AFTER {
                     abandoned.insert(server);
                 }
             }
         }
-        let has_changed = abandoned != self.writers.abandoned;
-        self.writers.abandoned = abandoned;
+        let has_changed = abandoned != self.abandoned;
+        self.abandoned = abandoned;
         has_changed
     }
 
     /// Returns the servers that the peers of all sites must give up before this member uses its candidates.
-    pub(crate) fn writer_claims(&self) -> BTreeSet<ServiceBackend> {
-        let waiting = self.writers.services.iter().filter(|(_, writer)| writer.waits_since.is_some());
+    pub(crate) fn claims(&self, known: &Knowledge) -> BTreeSet<ServiceBackend> {
+        let waiting = self.services.iter().filter(|(_, writer)| writer.waits_since.is_some());
         let claims = waiting.flat_map(|(key, writer)| {
-            writer.others(&self.services.served[writer.service]).map(|server| (*key, server.key()))
+            writer.others(&known.services.served[writer.service]).map(|server| (*key, server.key()))
         });
         claims.collect()
     }
 
     /// Counts the votes on the changes of writers. Returns true if the servers in use have changed.
-    pub(crate) fn decide_writers(&mut self, now: Instant) -> bool {
-        let own = self.peers.view.get(self.local);
+    pub(crate) fn decide(&mut self, now: Instant, known: &Knowledge, votes: &Votes, drains: &Drains) -> bool {
+        let own = known.peers.view.get(known.local);
         let owns_no_flows = own.is_some_and(|own| own.metadata.weight == 0);
         let mut decisions = Vec::new();
-        for (key, writer) in &self.writers.services {
-            let service = &self.services.served[writer.service];
-            let tally =
-                |server: &BackendSpec| self.votes.tally(now, &(*key, server.key()), self.all_members());
+        for (key, writer) in &self.services {
+            let service = &known.services.served[writer.service];
+            let tally = |server: &BackendSpec| votes.tally(now, &(*key, server.key()), known.all_members());
+
             // A member that cannot reach the writer steps aside. Its own choice must not keep its peers from serving.
-            let yields = (!writer.is_settled() || owns_no_flows)
-                && writer.others(service).any(|server| {
-                    writer.is_outranked_by(service, server) && matches!(tally(server), Tally::Objection(_))
-                });
+            let peer_uses_better = |server: &BackendSpec| {
+                writer.is_outranked_by(service, server) && matches!(tally(server), Tally::Objection(_))
+            };
+            let may_yield = !writer.is_settled() || owns_no_flows;
+            let yields = may_yield && writer.others(service).any(peer_uses_better);
+
+            let all_gave_up = |server: &BackendSpec| {
+                self.has_given_up(known, service, server) && trusts(known, tally(server))
+            };
+            let is_candidate = |id: &BackendId| writer.candidates.contains(&BackendKey::of(id));
             let is_agreed = writer.waits_since.is_some()
-                && self.has_passing_candidate(service, writer)
-                && writer
-                    .others(service)
-                    .all(|server| self.has_given_up(service, server) && self.trusts(tally(server)))
-                && self
-                    .possible_second_writers(service, self.health())
-                    .iter()
-                    .all(|id| !writer.candidates.contains(&BackendKey::of(id)));
+                && writer.has_passing_candidate(known, service)
+                && writer.others(service).all(all_gave_up)
+                && !possible_second_writers(known, drains, service, &known.health).iter().any(is_candidate);
             if is_agreed || yields != writer.yields {
                 decisions.push((*key, is_agreed, yields));
             }
         }
         let mut has_changed = false;
         for (key, is_agreed, yields) in decisions {
-            let Some(writer) = self.writers.services.get_mut(&key) else { continue };
+            let Some(writer) = self.services.get_mut(&key) else { continue };
             writer.yields = yields;
             if is_agreed {
                 writer.in_use.clone_from(&writer.candidates);
@@ -269,12 +262,14 @@ impl Verdicts {
     }
 
     /// Returns true if this member lets its peers use another server in place of this one, and reset its connections.
-    pub(crate) fn has_given_up(&self, service: &ServiceSpec, server: &BackendSpec) -> bool {
-        let key = service.key();
-        let id = service.backend_id(server);
-        let Some(writer) = self.writers.services.get(&key) else { return false };
-        let is_unhealthy = self.health().is_unhealthy(key, id);
-        if is_unhealthy && !self.checks.has_recovered(key, id) {
+    pub(crate) fn has_given_up(
+        &self,
+        known: &Knowledge,
+        service: &ServiceSpec,
+        server: &BackendSpec,
+    ) -> bool {
+        let Some(writer) = self.services.get(&service.key()) else { return false };
+        if known.has_failed(service, server) {
             true
         } else if writer.provisional.contains(&server.key()) {
             false
@@ -282,28 +277,30 @@ impl Verdicts {
             writer.yields
         } else {
             // A writer that has begun to pass again keeps its place, unless it has lost it already.
-            server.effective_weight() == 0
-                || self.has_passing_candidate(service, writer) && (!is_unhealthy || writer.is_settled())
+            let keeps_place = known.is_unhealthy(service, server) && !writer.is_settled();
+            let is_drained = server.effective_weight() == 0;
+            is_drained || (!keeps_place && writer.has_passing_candidate(known, service))
         }
     }
 
     /// Iterates over the failed servers that keep this member from using any other, each with the start of that wait.
-    pub(crate) fn awaited_servers(&self) -> impl Iterator<Item = (&ServiceSpec, &BackendSpec, Instant)> {
-        let idle = self.writers.services.values().filter(|writer| writer.in_use.is_empty());
+    pub(crate) fn awaited_servers<'a>(
+        &'a self,
+        known: &'a Knowledge,
+    ) -> impl Iterator<Item = (&'a ServiceSpec, &'a BackendSpec, Instant)> {
+        let idle = self.services.values().filter(|writer| writer.in_use.is_empty());
         idle.filter_map(|writer| Some((writer, writer.waits_since?))).flat_map(|(writer, since)| {
-            let service = &self.services.served[writer.service];
-            let others = writer.others(service);
-            let failed =
-                others.filter(|server| self.health().is_unhealthy(service.key(), service.backend_id(server)));
+            let service = &known.services.served[writer.service];
+            let failed = writer.others(service).filter(|server| known.is_unhealthy(service, server));
             failed.map(move |server| (service, server, since))
         })
     }
 
     /// Returns the undrained servers that would take the writer's place although they have `on_recovery = "stay"`.
-    pub(crate) fn returning_servers(&self) -> Vec<ServiceBackend> {
+    pub(crate) fn returning_servers(&self, known: &Knowledge) -> Vec<ServiceBackend> {
         let mut returning = Vec::new();
-        for (key, writer) in self.writers.services.iter().filter(|(_, writer)| writer.is_settled()) {
-            let service = &self.services.served[writer.service];
+        for (key, writer) in self.services.iter().filter(|(_, writer)| writer.is_settled()) {
+            let service = &known.services.served[writer.service];
             let servers = service.backends.iter().filter(|server| {
                 must_stay_back(service, server, writer)
                     && server.effective_weight() > 0
@@ -315,9 +312,9 @@ impl Verdicts {
     }
 
     /// Returns a service's writer by a `health` that follows the one in force.
-    fn next_writer(&self, service: &ServiceSpec, health: &HealthTable) -> Writer {
+    fn next_writer(&self, known: &Knowledge, service: &ServiceSpec, health: &HealthTable) -> Writer {
         let key = service.key();
-        let mut next = match self.writers.services.get(&key) {
+        let mut next = match self.services.get(&key) {
             Some(writer) => Writer {
                 in_use: writer.in_use.clone(),
                 candidates: Vec::new(),
@@ -326,9 +323,10 @@ impl Verdicts {
                 removed: writer.removed.clone(),
                 ..*writer
             },
-            None => Writer { in_use: self.used_without_agreement(key), ..Writer::default() },
+            None => Writer { in_use: used_without_agreement(known, key), ..Writer::default() },
         };
         let find = |server: &BackendKey| service.backends.iter().find(|backend| backend.key() == *server);
+        // A writer that a reload removes is remembered, so that it loses its connections to its successor.
         if next.in_use.iter().any(|server| find(server).is_none()) {
             next.removed.clone_from(&next.in_use);
         }
@@ -339,67 +337,58 @@ impl Verdicts {
             })
         });
 
-        next.candidates = self.selected_servers(service, health);
+        next.candidates = selected_servers(known, service, health);
         let stays_back = |server| find(server).is_some_and(|spec| must_stay_back(service, spec, &next));
         if next.candidates.iter().any(|server| next.in_use.contains(server)) {
+            // The writer stays, so a change in the servers beside it needs no agreement.
             next.in_use.clone_from(&next.candidates);
         } else if !next.in_use.is_empty() && next.candidates.first().is_some_and(stays_back) {
             next.candidates.clone_from(&next.in_use);
         }
         next
     }
+}
 
-    /// Returns the usable servers that `health` selects, without those that may be false primaries.
-    fn selected_servers(&self, service: &ServiceSpec, health: &HealthTable) -> Vec<BackendKey> {
-        let rivals = if service.single_primary { rivals(service, health, &self.checks) } else { Vec::new() };
-        let selected =
-            service.backends.iter().zip(health.selected(service).weights).filter(|(backend, weight)| {
-                let id = service.backend_id(backend);
-                *weight > 0 && health.is_usable(service.key(), id) && !rivals.contains(&id)
-            });
-        selected.map(|(backend, _)| backend.key()).collect()
+impl Writer {
+    fn is_settled(&self) -> bool {
+        !self.in_use.is_empty() && self.in_use == self.candidates
     }
 
-    /// Returns the servers that a service has used before it came to need an agreement, so that a reload causes no wait.
-    fn used_without_agreement(&self, key: ServiceKey) -> Vec<BackendKey> {
-        let known = self.services.served.iter().find(|service| service.key() == key);
-        let Some(service) = known.filter(|_| self.peers.view.has_joined(self.local)) else {
-            return Vec::new();
-        };
-        let weights = service.backends.iter().zip(self.health().usable(service).weights);
-        weights.filter(|(_, weight)| *weight > 0).map(|(backend, _)| backend.key()).collect()
+    fn note_wait(&mut self, now: Instant) {
+        if self.candidates.is_empty() || self.is_settled() {
+            self.waits_since = None;
+        } else {
+            self.waits_since.get_or_insert(now);
+        }
     }
 
     /// Returns true if a candidate has passed its latest check. Servers that fail together differ only by their checks' timing.
-    fn has_passing_candidate(&self, service: &ServiceSpec, writer: &Writer) -> bool {
+    fn has_passing_candidate(&self, known: &Knowledge, service: &ServiceSpec) -> bool {
         let mut candidates =
-            service.backends.iter().filter(|backend| writer.candidates.contains(&backend.key()));
-        candidates.any(|backend| service.health_of(backend).is_none() || self.passes(service, backend))
+            service.backends.iter().filter(|backend| self.candidates.contains(&backend.key()));
+        candidates.any(|backend| service.health_of(backend).is_none() || known.passes(service, backend))
     }
 
-    /// Returns true if the server is healthy, and has passed its latest check.
-    pub(crate) fn passes(&self, service: &ServiceSpec, server: &BackendSpec) -> bool {
-        let id = service.backend_id(server);
-        self.checks.confirms(service.key(), id, Health::Healthy)
-            && self.checks.latest(service.key(), id) == Some(Latest::Passed)
+    /// Iterates over the servers that no member may use if this one is to use its candidates.
+    fn others<'a>(&'a self, service: &'a ServiceSpec) -> impl Iterator<Item = &'a BackendSpec> {
+        service.backends.iter().filter(|backend| {
+            !self.candidates.contains(&backend.key()) && !self.provisional.contains(&backend.key())
+        })
     }
 
-    /// Returns true if this member may change its writer by this tally.
-    fn trusts(&self, tally: Tally) -> bool {
-        let view = &self.peers.view;
-        if !view.has_joined(self.local) {
-            // A starting member may not know its peers yet, and a vote without voters would count as unanimous.
-            tally == Tally::Unanimous && view.members.iter().any(|peer| view.has_joined(peer.id))
-        } else if self.may_be_cut_off() {
-            tally == Tally::Unanimous && self.peers.lost.is_empty()
-        } else {
-            tally.is_agreed()
-        }
+    /// Returns true if the server would take the place of the candidates as soon as it is usable.
+    fn is_outranked_by(&self, service: &ServiceSpec, server: &BackendSpec) -> bool {
+        self.candidates.first().is_some_and(|candidate| service.prefers(server.key(), *candidate))
     }
 }
 
+/// Returns true if the service's settings show that its backends are a database's, in which roles matter.
+pub(crate) fn is_database(service: &ServiceSpec) -> bool {
+    service.role.is_some() || service.drains_failed_backends() || needs_agreement(service)
+}
+
 /// Returns true if the members must agree before one of them changes the service's server.
-pub(crate) fn needs_agreement(service: &ServiceSpec) -> bool {
+fn needs_agreement(service: &ServiceSpec) -> bool {
     service.on_members.is_none()
         && (service.enforces_one_writer() || service.stays_on_substitute() && service.has_one_writer())
 }
@@ -409,4 +398,64 @@ fn must_stay_back(service: &ServiceSpec, server: &BackendSpec, writer: &Writer) 
     service.recovery_of(server) == OnRecovery::Stay
         && !service.is_primary_only()
         && !writer.excused.contains(&server.key())
+}
+
+/// Returns the backends of a database that must get no new connection yet, whatever their health.
+fn possible_second_writers(
+    known: &Knowledge,
+    drains: &Drains,
+    service: &ServiceSpec,
+    health: &HealthTable,
+) -> Vec<BackendId> {
+    let key = service.key();
+    let ids = || service.backends.iter().map(|backend| service.backend_id(backend));
+    if service.drains_failed_backends() && known.doubt.awaits_overrides() {
+        return ids().collect();
+    }
+    // The roles may have changed while this member was cut off or paused.
+    let is_outdated = |id: &BackendId| {
+        health.get(key, *id) == Some(Health::Healthy)
+            && known.checks.latest(key, *id) == Some(Latest::Outdated)
+    };
+    let mut withheld: Vec<BackendId> = ids().filter(is_outdated).collect();
+    if service.drains_failed_backends() {
+        withheld.extend(drains.waiting_substitutes(service, health));
+    }
+    if service.single_primary {
+        withheld.extend(rivals(service, health, &known.checks));
+    }
+    withheld
+}
+
+/// Returns the usable servers that `health` selects, without those that may be false primaries.
+fn selected_servers(known: &Knowledge, service: &ServiceSpec, health: &HealthTable) -> Vec<BackendKey> {
+    let rivals = if service.single_primary { rivals(service, health, &known.checks) } else { Vec::new() };
+    let selected =
+        service.backends.iter().zip(health.selected(service).weights).filter(|(backend, weight)| {
+            let id = service.backend_id(backend);
+            *weight > 0 && health.is_usable(service.key(), id) && !rivals.contains(&id)
+        });
+    selected.map(|(backend, _)| backend.key()).collect()
+}
+
+/// Returns the servers that a service has used before it came to need an agreement, so that a reload causes no wait.
+fn used_without_agreement(known: &Knowledge, key: ServiceKey) -> Vec<BackendKey> {
+    let Some(service) = known.service(key).filter(|_| known.has_joined()) else {
+        return Vec::new();
+    };
+    let weights = service.backends.iter().zip(known.health.usable(service).weights);
+    weights.filter(|(_, weight)| *weight > 0).map(|(backend, _)| backend.key()).collect()
+}
+
+/// Returns true if this member may change its writer by this tally.
+fn trusts(known: &Knowledge, tally: Tally) -> bool {
+    let view = &known.peers.view;
+    if !known.has_joined() {
+        // A starting member may not know its peers yet, and a vote without voters would count as unanimous.
+        tally == Tally::Unanimous && view.members.iter().any(|peer| view.has_joined(peer.id))
+    } else if known.may_be_cut_off() {
+        tally == Tally::Unanimous && known.peers.lost.is_empty()
+    } else {
+        tally.is_agreed()
+    }
 }

@@ -109,8 +109,7 @@ fn failed_backends(
                 label: backend.label(),
                 is_drained: backend.effective_weight() == 0,
                 // That includes a promoted server, until it has passed `rise` checks.
-                denies_role: denied_at.is_some()
-                    && role_check.and_then(|check| check.last_failure_at) == denied_at,
+                denies_role: role_check.is_some_and(BackendCheck::last_failure_was_denial),
                 reason: check
                     .and_then(|check| check.reason())
                     .unwrap_or_else(|| "no check has passed yet".to_owned()),

@@ -118,7 +118,7 @@ pub struct BackendCheck {
     pub good: u64,
     /// The number of health checks that the backend failed.
     pub bad: u64,
-    /// The number of those that it has [denied](Outcome::Denied).
+    /// The number of those that it has [denied](CheckResult::Denied).
     pub denied: u64,
     /// The most recent failure. Empty if no check has failed.
     pub last_bad: String,
@@ -182,19 +182,27 @@ impl BackendCheck {
         matches!(self.health(), Health::Healthy | Health::Unhealthy) && self.tracker.is_undecided()
     }
 
-    /// Returns the start of the latest check, if the server has passed or [denied](Outcome::Denied) it. A refusal does not
+    /// Returns the start of the latest check, if the server has passed or [denied](CheckResult::Denied) it. A refusal does not
     /// count, because a firewall may have sent it.
     pub fn answered_at(&self) -> Option<Instant> {
         if self.failing_since.is_none() {
             self.last_success_at
+        } else if self.last_failure_was_denial() {
+            self.last_denial_at
         } else {
-            self.last_denial_at.filter(|at| self.last_failure_at == Some(*at))
+            None
         }
     }
 
-    /// Returns true if the server has [denied](Outcome::Denied) the latest check.
+    /// Returns true if the server has [denied](CheckResult::Denied) the latest check.
     pub fn is_denied(&self) -> bool {
-        self.failing_since.is_some() && self.answered_at().is_some()
+        self.failing_since.is_some() && self.last_failure_was_denial()
+    }
+
+    /// Returns true if the server [denied](CheckResult::Denied) the last check that it failed. It may have passed others since,
+    /// as a server that was just promoted has.
+    pub fn last_failure_was_denial(&self) -> bool {
+        self.last_denial_at.is_some() && self.last_denial_at == self.last_failure_at
     }
 
     /// Returns true if the latest check got a reply or a refusal, which failed it.

@@ -65,12 +65,14 @@ fn health_and_counters_follow_the_service_identity() {
 #[test]
 fn server_has_answered_only_if_it_passed_or_denied_its_latest_check() {
     use CheckResult::{Denied, Passed, Rejected, Silent};
-    for (outcomes, has_answered) in [
-        ([Silent, Passed], true),
-        ([Passed, Denied], true),
-        ([Passed, Rejected], false),
-        ([Denied, Rejected], false),
-        ([Denied, Silent], false),
+    for (outcomes, has_answered, last_failure_was_denial) in [
+        ([Passed, Passed], true, false),
+        ([Silent, Passed], true, false),
+        ([Denied, Passed], true, true),
+        ([Passed, Denied], true, true),
+        ([Passed, Rejected], false, false),
+        ([Denied, Rejected], false, false),
+        ([Denied, Silent], false, false),
     ] {
         let mut checks = start();
         reload(&mut checks, &checked());
@@ -80,7 +82,9 @@ fn server_has_answered_only_if_it_passed_or_denied_its_latest_check() {
         let latest = epoch() + std::time::Duration::from_secs(1);
         subscriber.record(&result_at(epoch(), outcomes[0]));
         subscriber.record(&result_at(latest, outcomes[1]));
-        assert_eq!(checks.statuses()[0].answered_at(), has_answered.then_some(latest), "{outcomes:?}");
+        let check = checks.statuses().remove(0);
+        assert_eq!(check.answered_at(), has_answered.then_some(latest), "{outcomes:?}");
+        assert_eq!(check.last_failure_was_denial(), last_failure_was_denial, "{outcomes:?}");
     }
 }
 

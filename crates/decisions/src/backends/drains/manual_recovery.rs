@@ -88,51 +88,72 @@ impl ManualRecovery {
             };
             let is_provisional =
                 |backend: &BackendSpec| drain_of(backend).is_some_and(|set| set.is_provisional());
-
-            // A provisional drain may be cleared, and its substitute must then wait again.
-            let may_return =
-                |backend: &&BackendSpec| is_provisional(backend) || is_out_of_order(service, backend, health);
-            let kept =
-                service.backends.iter().filter(|backend| self.is_in_use(key, backend)).filter(may_return);
-            let kept: Vec<&BackendSpec> = kept.collect();
-            let is_settled = replaced.is_empty() && !kept.iter().any(|backend| is_provisional(backend));
-            let used = selected.iter().map(|index| &service.backends[*index]);
-            let used = used.filter(|backend| is_settled || self.is_in_use(key, backend));
-            next.in_use.insert(key, used.chain(kept).map(BackendSpec::key).collect());
+            next.in_use.insert(key, self.next_in_use(service, health, &selected, &replaced, is_provisional));
 
             for (index, backend) in service.backends.iter().enumerate() {
                 let id = service.backend_id(backend);
+                if !is_manual(service, backend) || !health.is_unhealthy(key, id) {
+                    continue;
+                }
                 let earlier = self.failed.get(&(key, backend.key()));
                 let is_replaced = replaced.contains(&index);
                 let was_usable =
                     earlier.is_some() || is_replaced || before.get(key, id).is_some_and(Health::is_usable);
                 // Once any member has set the drain, a later `undrain` must be the last word.
                 let stays_drained = drain_of(backend).is_some_and(|set| set.ends.is_none());
-                if !is_manual(service, backend)
-                    || !was_usable
-                    || !health.is_unhealthy(key, id)
-                    || stays_drained
-                {
+                if !was_usable || stays_drained {
                     continue;
                 }
-                let awaits_regular = replaced.iter().any(|other| !service.backends[*other].spare);
-                let is_needed = health.uses_spares(key)
-                    && !awaits_regular
-                    && (is_replaced || service.spares == Spares::All);
+                let waits_since = earlier.and_then(|failed| failed.is_awaited_since).unwrap_or(now);
                 let failed = Failed {
                     service: position,
                     backend: index,
-                    is_awaited_since: is_replaced
-                        .then(|| earlier.and_then(|failed| failed.is_awaited_since).unwrap_or(now)),
-                    is_idle: backend.spare
-                        && service.on_members.is_none()
-                        && !self.is_in_use(key, backend)
-                        && !is_needed,
+                    is_awaited_since: if is_replaced { Some(waits_since) } else { None },
+                    is_idle: self.is_idle_spare(service, index, health, &replaced),
                 };
                 next.failed.insert((key, backend.key()), failed);
             }
         }
         *self = next;
+    }
+
+    /// Returns the backends that count as in use from now on. The `selected` ones join them only once no drain is awaited.
+    fn next_in_use(
+        &self,
+        service: &ServiceSpec,
+        health: &HealthTable,
+        selected: &[usize],
+        replaced: &[usize],
+        has_provisional_drain: impl Fn(&BackendSpec) -> bool,
+    ) -> BTreeSet<BackendKey> {
+        let was_in_use = |backend: &&BackendSpec| self.is_in_use(service.key(), backend);
+        // A provisional drain may be cleared, and its substitute must then wait again.
+        let may_return = |backend: &&BackendSpec| {
+            has_provisional_drain(backend) || is_out_of_order(service, backend, health)
+        };
+        let kept: Vec<&BackendSpec> = service.backends.iter().filter(was_in_use).filter(may_return).collect();
+        let is_settled = replaced.is_empty() && !kept.iter().any(|backend| has_provisional_drain(backend));
+        let used = selected.iter().map(|index| &service.backends[*index]);
+        let used = used.filter(|backend| is_settled || was_in_use(backend));
+        used.chain(kept).map(BackendSpec::key).collect()
+    }
+
+    /// Returns true if the backend at `index` is a spare that no client has used, and that none would use now.
+    fn is_idle_spare(
+        &self,
+        service: &ServiceSpec,
+        index: usize,
+        health: &HealthTable,
+        replaced: &[usize],
+    ) -> bool {
+        let backend = &service.backends[index];
+        if !backend.spare || service.on_members.is_some() || self.is_in_use(service.key(), backend) {
+            return false;
+        }
+        let awaits_regular = replaced.iter().any(|other| !service.backends[*other].spare);
+        let would_be_used = replaced.contains(&index) || service.spares == Spares::All;
+        let is_needed = health.uses_spares(service.key()) && !awaits_regular && would_be_used;
+        !is_needed
     }
 
     /// Notes that this member has drained a backend.

@@ -51,10 +51,30 @@ pub(crate) struct ProvisionalDrains {
 /// What follows from a peer's overrides.
 #[derive(Debug, Default)]
 pub(crate) struct Review {
-    /// The overrides that undo received ones, each with the member to attribute it to.
-    pub(crate) corrections: Vec<(MemberId, OverrideRequest)>,
+    /// The overrides that undo received ones.
+    pub(crate) corrections: Vec<Correction>,
     /// This member has accepted a provisional drain, which a peer may be able to refute.
     pub(crate) needs_witness: bool,
+}
+
+/// An override, and the member to attribute it to.
+type Correction = (MemberId, OverrideRequest);
+
+/// An automatic drain that a peer has sent, or its clearing.
+struct Received<'a> {
+    drain: &'a Override,
+    /// The override that was in force on this member.
+    own: Option<&'a Override>,
+    /// It tells of a failure that this member did not know of.
+    is_news: bool,
+    /// It is news, and this member is a witness against it.
+    has_witness: bool,
+}
+
+/// What a member does about a firm drain.
+struct Response {
+    is_disputed: bool,
+    correction: Option<Correction>,
 }
 
 impl ProvisionalDrains {
@@ -179,56 +199,25 @@ impl ProvisionalDrains {
                 backend.count_connections(now, || &*traffic);
             }
         }
+
         let mut review = Review::default();
+        let mut disputes = Vec::new();
         let own = self.backends.iter().filter(|(key, _)| !self.foreign.contains_key(key));
         for (key, backend) in own.chain(&self.foreign) {
-            let subject = subject(key);
-            let Some(received) = merged.latest(&subject).filter(|set| set.cause().is_some()) else {
-                continue;
+            let Some(received) = self.received_drain(now, key, backend, before, merged) else { continue };
+            let correction = if received.drain.is_provisional() {
+                received.undo_provisional(now, local, key)
+            } else {
+                let response = self.respond_to_firm(now, key, backend, &received);
+                if response.is_disputed {
+                    disputes.push(*key);
+                }
+                response.correction
             };
-            if before.latest(&subject).is_some_and(|known| known.version == received.version) {
-                continue;
-            }
-            // Members have lifted the drain of a backend on standby. If its substitute works here, it is drained again.
-            if !received.is_provisional() && is_failure(received) && received.value == OverrideValue::File {
-                continue;
-            }
-            let own = before.get(now, &subject);
-            let had_failed = own.is_some_and(is_failure);
-            // With `stay`, a standby's drain follows an operator's. Unless its author was absent, that is no failover.
-            let follows_operator = before
-                .latest(&subject)
-                .is_some_and(|set| set.cause().is_none() && set.value == OverrideValue::Drain)
-                && !received.is_provisional()
-                && self.contacts.absence_of(MemberId(received.version.member)).is_none();
-            let is_news = !had_failed && !follows_operator && received.is_active(now);
-            let is_witness = is_news && self.is_witness(now, backend, received);
-            if !received.is_provisional() {
-                let gap = self.contacts.gap_to(now, MemberId(received.version.member));
-                // The other side had failed over already when this side's drain reached it, and has repeated its own.
-                let own_drain = own.filter(|_| had_failed);
-                let is_repeated = own_drain
-                    .is_some_and(|own| received.version.at_ms <= own.version.at_ms + MAX_REPEAT_STEP_MS);
-                let has_used = (is_news || is_repeated) && gap.is_some_and(|gap| backend.was_used_in(gap));
-                if is_failure(received) && (is_witness || has_used) {
-                    self.disputes.insert(*key);
-                }
-                // The other side has failed over later. Only it knows whether it used the backend until then.
-                if let Some(own) = own_drain
-                    && backend.has_failed_over
-                    && !is_repeated
-                    && gap.is_some()
-                {
-                    review.corrections.push((MemberId(own.version.member), repeated(now, key, own)));
-                }
-            } else if is_witness || had_failed && own.is_some_and(|own| !own.is_provisional()) {
-                // Nor may a provisional drain, or its clearing, replace a firm one.
-                review.corrections.push(match own {
-                    Some(own) => (MemberId(own.version.member), repeated(now, key, own)),
-                    None => (local, request(key, OverrideValue::File, &received.author)),
-                });
-            }
+            review.corrections.extend(correction);
         }
+        self.disputes.extend(disputes);
+
         // A site that has none of the service may be the only path to a witness.
         review.needs_witness = merged.active(now).any(|(subject, set)| {
             set.is_provisional()
@@ -236,6 +225,58 @@ impl ProvisionalDrains {
                 && review.corrections.iter().all(|(_, correction)| correction.subject != *subject)
         });
         review
+    }
+
+    /// Returns the automatic override of a backend that a merge has added, unless there is none to review.
+    fn received_drain<'a>(
+        &self,
+        now: Instant,
+        key: &ServiceBackend,
+        backend: &WatchedBackend,
+        before: &'a Overrides,
+        merged: &'a Overrides,
+    ) -> Option<Received<'a>> {
+        let subject = subject(key);
+        let drain = merged.latest(&subject).filter(|set| set.cause().is_some())?;
+        let replaced = before.latest(&subject);
+        if replaced.is_some_and(|known| known.version == drain.version) {
+            return None;
+        }
+        // Members have lifted the drain of a backend on standby. If its substitute works here, it is drained again.
+        if !drain.is_provisional() && is_failure(drain) && drain.value == OverrideValue::File {
+            return None;
+        }
+        let own = before.get(now, &subject);
+        // With `stay`, a standby's drain follows an operator's. Unless its author was absent, that is no failover.
+        let follows_operator = replaced
+            .is_some_and(|set| set.cause().is_none() && set.value == OverrideValue::Drain)
+            && !drain.is_provisional()
+            && self.contacts.absence_of(MemberId(drain.version.member)).is_none();
+        let is_news = !own.is_some_and(is_failure) && !follows_operator && drain.is_active(now);
+        Some(Received { drain, own, is_news, has_witness: is_news && self.is_witness(now, backend, drain) })
+    }
+
+    /// Judges a firm drain. It stays in any case, because a substitute may have taken writes.
+    fn respond_to_firm(
+        &self,
+        now: Instant,
+        key: &ServiceBackend,
+        backend: &WatchedBackend,
+        received: &Received<'_>,
+    ) -> Response {
+        let Received { drain, is_news, has_witness, .. } = *received;
+        let own_drain = received.own.filter(|own| is_failure(own));
+        let gap = self.contacts.gap_to(now, MemberId(drain.version.member));
+        // The other side had failed over already when this side's drain reached it, and has repeated its own.
+        let is_repeated =
+            own_drain.is_some_and(|own| drain.version.at_ms <= own.version.at_ms + MAX_REPEAT_STEP_MS);
+        let has_used = (is_news || is_repeated) && gap.is_some_and(|gap| backend.was_used_in(gap));
+        // The other side has failed over later. Only it knows whether it used the backend until then.
+        let has_failed_over_first = backend.has_failed_over && !is_repeated && gap.is_some();
+        Response {
+            is_disputed: is_failure(drain) && (has_witness || has_used),
+            correction: own_drain.filter(|_| has_failed_over_first).map(|own| repeated(now, key, own)),
+        }
     }
 
     /// Returns the backends beside which another server may have taken writes. Each stays among them until an operator
@@ -263,6 +304,20 @@ impl ProvisionalDrains {
             .healthy_since
             .zip(partitioned_since)
             .is_some_and(|(healthy, partitioned)| healthy < partitioned)
+    }
+}
+
+impl Received<'_> {
+    /// Restores this member's override if it is a witness, or has a firm drain, which no provisional one may replace.
+    fn undo_provisional(&self, now: Instant, local: MemberId, key: &ServiceBackend) -> Option<Correction> {
+        let has_firm_drain = self.own.is_some_and(|own| is_failure(own) && !own.is_provisional());
+        if !self.has_witness && !has_firm_drain {
+            return None;
+        }
+        Some(match self.own {
+            Some(own) => repeated(now, key, own),
+            None => (local, request(key, OverrideValue::File, &self.drain.author)),
+        })
     }
 }
 
@@ -303,11 +358,13 @@ pub(super) fn request(key: &ServiceBackend, value: OverrideValue, author: &str) 
     OverrideRequest { subject: subject(key), value, author: author.to_owned(), lasts: None, deadline: None }
 }
 
-fn repeated(now: Instant, key: &ServiceBackend, set: &Override) -> OverrideRequest {
+/// Returns an override again, for the rest of its time and in the name of its member.
+fn repeated(now: Instant, key: &ServiceBackend, set: &Override) -> Correction {
     let left = |at: Instant| at.saturating_duration_since(now);
-    OverrideRequest {
+    let again = OverrideRequest {
         lasts: set.ends.map(left),
         deadline: set.resets.map(left),
         ..request(key, set.value, &set.author)
-    }
+    };
+    (MemberId(set.version.member), again)
 }

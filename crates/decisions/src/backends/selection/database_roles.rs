@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use phalanx_config::{BackendSpec, DatabaseRole, ServiceSpec};
 use phalanx_forwarder::{BackendKey, ServiceKey};
 
-use crate::backends::Health;
+use crate::backends::{BackendCheck, Health, HealthTable};
 
 /// Returns the unhealthy backends that a service's role expects.
 ///
@@ -48,6 +48,24 @@ pub fn expected_failures(
             continue;
         }
         expected.extend(failed.into_iter().map(|backend| (service.key(), backend)));
+    }
+    expected
+}
+
+/// Returns those of the [`expected_failures`] whose `checks` show nothing worse than the wrong role.
+pub fn lacking_roles(
+    services: &[ServiceSpec],
+    health: &HealthTable,
+    checks: &[BackendCheck],
+) -> HashSet<(ServiceKey, BackendKey)> {
+    let mut expected = expected_failures(services, |service, backend| {
+        health.get(service.key(), service.backend_id(backend))
+    });
+    for check in checks {
+        // A server that used to deny the role, and now fails in another way, is down.
+        if check.last_denial_at.is_some() && !check.last_failure_was_denial() {
+            expected.remove(&(check.service, BackendKey::of(&check.backend)));
+        }
     }
     expected
 }

@@ -8,6 +8,7 @@ use phalanx_flow::BackendId;
 use phalanx_forwarder::ServiceKey;
 
 use crate::backends::checks::Latest;
+use crate::backends::knowledge::Knowledge;
 use crate::backends::{BackendCheck, Checks, FailoverProblem, Health, HealthTable};
 
 /// In a switchover, the old and the new primary are both healthy for less than this time.
@@ -28,17 +29,12 @@ impl Primaries {
             .collect();
     }
 
-    /// Returns a finding for each service that has had several primaries for [`OVERLAP`].
-    pub(crate) fn findings(
-        &self,
-        now: Instant,
-        services: &[ServiceSpec],
-        health: &HealthTable,
-        checks: &Checks,
-    ) -> Vec<FailoverProblem> {
+    /// Returns a problem for each service that has had several primaries for [`OVERLAP`].
+    pub(crate) fn problems(&self, now: Instant, known: &Knowledge) -> Vec<FailoverProblem> {
+        let Knowledge { health, checks, .. } = known;
         let mut found = Vec::new();
         for (key, since) in self.0.iter().filter(|(_, since)| now >= **since + OVERLAP) {
-            let Some(service) = services.iter().find(|service| service.key() == *key) else { continue };
+            let Some(service) = known.service(*key) else { continue };
             let clients_wait = service.single_primary
                 && primaries(service, health)
                     .all(|backend| health.is_withheld(*key, service.backend_id(backend)));
@@ -47,9 +43,10 @@ impl Primaries {
             let counts = |backend: &&BackendSpec| {
                 let id = service.backend_id(backend);
                 let own = checks.own_result(*key, id);
-                clients_wait
-                    || checks.confirms(*key, id, Health::Healthy)
-                        && own.is_none_or(|check| check.last_success_at.is_some_and(|began| began >= *since))
+                let has_passed_since =
+                    own.is_none_or(|check| check.last_success_at.is_some_and(|began| began >= *since));
+                let still_claims_role = checks.confirms(*key, id, Health::Healthy) && has_passed_since;
+                clients_wait || still_claims_role
             };
             let backends: Vec<_> = primaries(service, health).filter(counts).map(BackendSpec::key).collect();
             if backends.len() > 1 {
@@ -65,7 +62,7 @@ impl Primaries {
 /// The wait for a [`superseded`] primary ends with its first check that times out, instead of after `fall` of them.
 pub(crate) fn rivals(service: &ServiceSpec, health: &HealthTable, checks: &Checks) -> Vec<BackendId> {
     let contested = contested(service, health, checks);
-    let mut silent = superseded(service, health, checks);
+    let mut silent = overtaken(service, &contested, checks);
     silent.retain(|id| checks.latest(service.key(), *id) == Some(Latest::Silent));
     let has_successor = !silent.is_empty() && contested.len() - silent.len() == 1;
     if has_successor && service.enforces_one_writer() { silent } else { contested }
@@ -105,9 +102,13 @@ fn contested(service: &ServiceSpec, health: &HealthTable, checks: &Checks) -> Ve
 /// has denied nothing meanwhile, and so costs its successor no connection. This needs no vote, because a broken path cannot
 /// produce those answers.
 pub(crate) fn superseded(service: &ServiceSpec, health: &HealthTable, checks: &Checks) -> Vec<BackendId> {
-    let results =
-        contested(service, health, checks).into_iter().filter_map(|id| checks.own_result(service.key(), id));
-    let results: Vec<BackendCheck> = results.collect();
+    overtaken(service, &contested(service, health, checks), checks)
+}
+
+/// Returns those of the `contested` backends that have last denied the role before one that now passes has.
+fn overtaken(service: &ServiceSpec, contested: &[BackendId], checks: &Checks) -> Vec<BackendId> {
+    let results: Vec<BackendCheck> =
+        contested.iter().filter_map(|id| checks.own_result(service.key(), *id)).collect();
     let passing = results.iter().filter(|check| check.latest() == Latest::Passed);
     let Some(promoted_after) = passing.filter_map(|check| check.last_denial_at).max() else {
         return Vec::new();

@@ -67,9 +67,12 @@ pub(crate) fn usable_backends(
     let any_regular = |test: fn(Health) -> bool| {
         candidates.iter().any(|one| one.weight > 0 && !one.spare && test(one.health))
     };
+    // While a regular backend awaits its first result, a service that has not fallen back ignores its spares.
     let awaits_regular = before == Fallback::default() && any_regular(is_new);
     let is_eligible = |one: &Candidate| one.weight > 0 && !(one.spare && awaits_regular);
     let any = |test: fn(Health) -> bool| candidates.iter().any(|one| is_eligible(one) && test(one.health));
+
+    // Choose the state whose backends get new flows: usable, else unhealthy, else new.
     let (is_selected, fail_open): (fn(Health) -> bool, bool) =
         if may_refuse || any(Health::is_usable) || any(|health| health == Health::Starting) {
             (Health::is_usable, false)
@@ -78,22 +81,27 @@ pub(crate) fn usable_backends(
         } else {
             (is_new, before.fail_open && any(is_new))
         };
+
+    // Of the backends in that state, use either the regular ones or the spares.
     let spares = any(is_selected) && !any_regular(is_selected);
     let is_used = |one: &Candidate| one.weight > 0 && one.spare == spares && is_selected(one.health);
     let mut weights: Vec<u32> =
         candidates.iter().map(|one| if is_used(one) { one.weight } else { 0 }).collect();
     if spares && which_spares == Spares::First {
-        let may_be_used =
-            |one: &Candidate| is_used(one) || one.spare && one.weight > 0 && one.health == Health::Starting;
+        let is_starting_spare =
+            |one: &Candidate| one.spare && one.weight > 0 && one.health == Health::Starting;
+        let may_be_used = |one: &Candidate| is_used(one) || is_starting_spare(one);
         if let Some(first) = candidates.iter().position(may_be_used) {
             weights[first + 1..].fill(0);
         }
     }
+
+    // A backend keeps its flows for as long as the service might fail open to it.
     let has_successor = candidates
         .iter()
         .zip(&weights)
         .any(|(one, weight)| *weight > 0 && one.health == Health::Healthy && !one.is_wavering);
-    let cannot_fail_open = may_refuse || !any(|_| true);
+    let cannot_fail_open = may_refuse || !candidates.iter().any(is_eligible);
     Usable {
         weights,
         fallback: Fallback {
@@ -103,7 +111,7 @@ pub(crate) fn usable_backends(
         },
         may_evict: candidates
             .iter()
-            .map(|one| cannot_fail_open || has_successor && !one.is_wavering)
+            .map(|one| cannot_fail_open || (has_successor && !one.is_wavering))
             .collect(),
     }
 }

@@ -54,7 +54,7 @@ impl Member {
             outputs: Vec::new(),
             service,
             subscribers: plan.checks.into_iter().flat_map(|(_, subscribers)| subscribers).collect(),
-            selection: Selection::default(),
+            selection: Selection::first(epoch(), &MemberServices::default()),
             failed: Vec::new(),
         };
         member.set_members("..");
@@ -176,7 +176,7 @@ impl Member {
         self.selection = self.verdicts.select(self.now, &services, false);
         let mut context =
             Context { now: self.now, wall_ms: 1, overrides: &mut self.overrides, traffic: &Totals::default };
-        self.failed = self.verdicts.handle_in_force(&mut context, &services, &self.selection);
+        self.failed = self.verdicts.handle_in_force(&mut context, &services, &self.selection).failed;
         self.carry_out();
     }
 }

@@ -172,12 +172,12 @@ impl Backends {
         let now = context.now;
         let services = &overlay.effective.services;
         let before = Arc::clone(self.health());
-        let mut failed = self.verdicts.handle_in_force(context, &overlay.services, &selection.backends);
+        let mut in_force = self.verdicts.handle_in_force(context, &overlay.services, &selection.backends);
         let overrides = context.overrides.overrides();
-        for (index, (service, failed)) in services.iter().zip(&mut failed).enumerate() {
+        for (index, (service, failed)) in services.iter().zip(&mut in_force.failed).enumerate() {
             failed.unpinned = unpinned(now, service, overlay.effective.configured.source(index), overrides);
         }
-        selection.backends.install(now, &failed, core);
+        in_force.install(now, core);
         self.report.services(now, services, &before, self.health(), overrides);
     }
 }

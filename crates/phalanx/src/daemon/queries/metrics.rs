@@ -6,12 +6,13 @@ use std::time::SystemTime;
 use phalanx_admin::metrics::{self, Sample};
 use phalanx_admin::{ClusterProblem, Code, Handshakes, ProblemSeverity, TakeoverState};
 use phalanx_config::Protocol;
+use phalanx_decisions::backends::lacking_roles;
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::counters::OUTCOME_NAMES;
 use phalanx_forwarder::{BackendKey, Counters, Drop, Totals, Traffic};
 use phalanx_status::{ClusterTotals, WireUsage};
 
-use super::services::{lacking_roles, removed, source_use};
+use super::services::{removed, source_use};
 use super::takeover::takeover;
 use super::traffic::by_backend;
 use super::{Source, Status, liveness_name, lock};
@@ -176,7 +177,7 @@ impl Source {
         let owned = count.counts.share(&[]);
         let traffic = by_backend(totals);
         let handshakes = lock(&self.queries.handshakes.ledger).totals();
-        let expected = lacking_roles(status, &self.member.shared.checks.statuses());
+        let expected = lacking_roles(&status.services, &status.health, &self.member.shared.checks.statuses());
         let mut samples = Vec::new();
         let mut push = |metric, labels: &[&str], value| samples.push(Sample::new(metric, labels, value));
         for service in status.services.iter() {

@@ -6,7 +6,7 @@ use phalanx_admin::{BackendHealth, BackendStatus, Occupancy, Override, ServiceSt
 use phalanx_advertise::Advertisements;
 use phalanx_config::{BackendSites, ServiceSpec};
 use phalanx_control::overrides::Subject;
-use phalanx_decisions::backends::{BackendCheck, Health, expected_failures, expects_vacancy};
+use phalanx_decisions::backends::{BackendCheck, Health, expects_vacancy, lacking_roles};
 use phalanx_decisions::sites::site_results;
 use phalanx_flow::{BackendId, Method};
 use phalanx_forwarder::engine::wall_ms;
@@ -148,12 +148,13 @@ impl Source {
     pub(super) fn show_services(&self, totals: Option<&ClusterTotals>, others: &Description) -> Services {
         let status = self.member.shared.status.load();
         let count = self.queries.counter.own_count();
-        let checks = self.member.shared.checks.statuses().into_iter();
-        let checks = checks.map(|check| ((check.service, check.backend), check)).collect();
+        let checks = self.member.shared.checks.statuses();
+        let expected = lacking_roles(&status.services, &status.health, &checks);
+        let checks = checks.into_iter().map(|check| ((check.service, check.backend), check)).collect();
         let vips = self.member.shared.advertiser.current();
         let traffic = self.queries.traffic.meter.read(self.member.forwarder.traffic());
         let sources = totals.map(|totals| source_use(&status, totals.backends())).unwrap_or_default();
-        let expected = lacking_roles(&status, &self.member.shared.checks.statuses());
+
         let unreachable = self.queries.sites.unreachable();
         let backend_sites = BackendSites::new(&status.all_sites.services);
         let names: HashSet<&str> = status.all_sites.services.iter().map(|service| &*service.name).collect();
@@ -243,17 +244,4 @@ pub(super) fn removed(service: &ServiceSpec, flows: &BackendFlows) -> Vec<(Backe
         .collect();
     removed.sort_unstable();
     removed
-}
-
-/// Returns the backends that are unhealthy only because of their role. One that has stopped denying it, and does not pass, is down.
-pub(super) fn lacking_roles(status: &Status, checks: &[BackendCheck]) -> HashSet<(ServiceKey, BackendKey)> {
-    let mut expected = expected_failures(&status.services, |service, backend| {
-        status.health.get(service.key(), service.backend_id(backend))
-    });
-    for check in
-        checks.iter().filter(|check| check.last_denial_at.is_some_and(|at| check.last_failure_at != Some(at)))
-    {
-        expected.remove(&(check.service, BackendKey::of(&check.backend)));
-    }
-    expected
 }

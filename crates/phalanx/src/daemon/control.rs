@@ -11,7 +11,7 @@
 //! follows from the inputs ([`ControlDriver::reconcile`]), and runs the core's timers. Views and frames go to the core
 //! at once.
 //!
-//! Decisions are in `reconcile`, in `policy` and in the core crates. Each part is a type in a module below this one, and none
+//! Decisions are in `reconcile` and in the core crates. Each part is a type in a module below this one, and none
 //! knows the driver. The modules in `driver` have the driver's methods for one kind of input or output each.
 //!
 //! Every arm of the `select!` is cancel-safe: each is a channel receive, a sleep, or a check for the forwarder's events.

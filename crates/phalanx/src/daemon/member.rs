@@ -184,11 +184,7 @@ impl Member {
             reloader: Arc::clone(&reloader),
         };
         tokio::spawn(watcher.run(Arc::clone(&queries.incidents)));
-        tokio::spawn(handshake_problems::run(
-            Arc::clone(&queries.handshakes),
-            peers.clone(),
-            requests.clone(),
-        ));
+        tokio::spawn(handshake_problems::run(queries.clone(), requests.clone()));
         tokio::spawn(catalog_driver.run(Arc::new(CatalogDaemon {
             counter: Arc::clone(&queries.counter),
             reloader: Arc::clone(&reloader),

@@ -1,6 +1,6 @@
 //! Reports the services and backends whose handshakes fail, and has such backends ejected.
 //!
-//! A member asks its peers for their evidence only while its own gives it a reason.
+//! A member asks its peers for their evidence only while its own gives it a reason, or a service is polled.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,30 +8,26 @@ use std::time::{Duration, Instant};
 
 use phalanx_decisions::handshakes::cluster_evidence::{ClusterEvidence, HandshakeProblem, judge_services};
 use phalanx_forwarder::{BackendKey, ServiceKey};
+use phalanx_membership::ClusterView;
 use phalanx_status::{Code, Condition, Severity, Subject, condition, lock};
 use tokio::sync::mpsc;
 
-use super::handshakes::HandshakeCounter;
-use super::run_blocking;
+use super::{Queries, run_blocking};
 use crate::daemon::operator_request::Request;
 use crate::daemon::peer_rpc;
-use crate::daemon::peers::Peers;
 
 const JUDGE_EVERY: Duration = Duration::from_secs(2);
 
 /// Judges the handshakes until the runtime ends.
-pub(in crate::daemon) async fn run(
-    counter: Arc<HandshakeCounter>,
-    peers: Peers,
-    requests: mpsc::Sender<Request>,
-) {
-    let reporter = counter.shared.problems.reporter();
+pub(in crate::daemon) async fn run(queries: Queries, requests: mpsc::Sender<Request>) {
+    let shared = &queries.member.shared;
+    let reporter = shared.problems.reporter();
     loop {
         phalanx_status::next_tick(JUDGE_EVERY).await;
-        let reports = collect(&counter, &peers).await;
-        let status = counter.shared.status.load_full();
+        let evidence = collect(&queries).await;
+        let status = shared.status.load_full();
         let now = Instant::now();
-        let findings = judge_services(now, &status.services, &status.overrides, reports);
+        let findings = judge_services(now, &status.services, &status.overrides, evidence);
         reporter.report(now, findings.failures.into_iter().map(failure));
         for (service, backends) in findings.ejections {
             let _ = requests.send(Request::Eject(service, backends)).await;
@@ -39,31 +35,39 @@ pub(in crate::daemon) async fn run(
     }
 }
 
-async fn collect(counter: &Arc<HandshakeCounter>, peers: &Peers) -> ClusterEvidence {
-    let read = Arc::clone(counter);
+/// Asks the peers, in one request, about the services that this member suspects and those that are polled. Returns the evidence
+/// for the former, and passes that of this site on to the latter.
+async fn collect(queries: &Queries) -> ClusterEvidence {
+    let Queries { member, handshakes, site_clients, .. } = queries;
+    let counter = Arc::clone(handshakes);
     let own = run_blocking(move || {
-        let ledger = lock(&read.ledger);
+        let ledger = lock(&counter.ledger);
         ledger.evidence(ledger.suspects())
     })
     .await;
-    let suspects: BTreeSet<ServiceKey> = own.iter().map(|((service, _), _)| *service).collect();
-    let (replies, missing) = if suspects.is_empty() {
+    let polled = site_clients.polled();
+    let suspects = own.iter().map(|((service, _), _)| *service);
+    let services: BTreeSet<ServiceKey> = suspects.chain(polled.iter().copied()).collect();
+
+    let status = member.shared.status.load_full();
+    let (replies, missing) = if services.is_empty() {
         Default::default()
+    } else if own.is_empty() {
+        // Sites with their own row table forward other clients, so a poll alone does not cross the WAN.
+        let site = ClusterView::from(&*status.view);
+        member.peers.ask_view(&site, member.local, peer_rpc::Handshakes(services)).await
     } else {
-        peers
-            .ask_view(
-                &counter.shared.status.load_full().cluster,
-                counter.local,
-                peer_rpc::Handshakes(suspects),
-            )
-            .await
+        member.ask_peers(peer_rpc::Handshakes(services)).await
     };
+    let at_site = replies.iter().filter(|(peer, _)| status.view.get(*peer).is_some());
+    site_clients.handle_evidence(polled, at_site.flat_map(|(_, evidence)| evidence).cloned().collect());
+
+    let refused = lock(&handshakes.refusals).keys().copied().collect();
+    let silent = lock(&handshakes.silent).backends().collect();
+    let unserved = lock(&handshakes.unserved).clone();
     let peers = replies.into_iter().map(|(_, evidence)| evidence).collect();
-    let refused = lock(&counter.refusals).keys().copied().collect();
-    let silent = lock(&counter.silent).backends().collect();
-    let unserved = lock(&counter.unserved).clone();
     ClusterEvidence {
-        local: counter.local,
+        local: member.local,
         own,
         refused,
         silent,

@@ -29,8 +29,8 @@ const MAX_WAITING_CLIENTS: usize = 16;
 
 /// The counts, and the state of the scans that feed them.
 pub(in crate::daemon) struct HandshakeCounter {
-    pub(super) local: MemberId,
-    pub(super) shared: Arc<DaemonState>,
+    local: MemberId,
+    shared: Arc<DaemonState>,
     forwarder: Arc<dyn Forwarder>,
     started: Instant,
     pub(super) ledger: Mutex<Ledger>,

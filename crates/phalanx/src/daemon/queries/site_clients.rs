@@ -1,6 +1,7 @@
 //! Finds the services whose clients fail at this site, for the pollers of `/healthz/services/NAME`.
 //!
-//! Only services that are polled are judged. Each member asks its peers, so that all give a poller the same answer.
+//! Only services that are polled are judged. Each member adds its peers' evidence, which
+//! [`handshake_problems`](super::handshake_problems) collects, so that all give a poller the same answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -10,14 +11,12 @@ use phalanx_config::ServiceSpec;
 use phalanx_decisions::handshakes::Evidence;
 use phalanx_decisions::sites::service_health::{ClientHealth, judge_clients, serves_site};
 use phalanx_forwarder::ServiceKey;
-use phalanx_membership::ClusterView;
+
 use phalanx_status::ServiceBackend;
+use tokio::sync::watch;
 
 use super::handshakes::HandshakeCounter;
 use super::{MemberHandle, Status, lock, run_blocking};
-use crate::daemon::peer_rpc;
-
-const JUDGE_EVERY: Duration = Duration::from_secs(2);
 
 /// A service is judged for this long after a poll. Common pollers return within a minute.
 const POLLED_FOR: Duration = Duration::from_secs(300);
@@ -30,6 +29,14 @@ pub(super) struct SiteClients {
     site: String,
     polled_at: Mutex<BTreeMap<ServiceKey, Instant>>,
     failing: Mutex<BTreeSet<ServiceKey>>,
+    rounds: watch::Sender<Round>,
+}
+
+/// The result of one request to the peers.
+#[derive(Clone, Default)]
+struct Round {
+    polled: BTreeSet<ServiceKey>,
+    of_peers: Vec<(ServiceBackend, Evidence)>,
 }
 
 impl SiteClients {
@@ -39,14 +46,16 @@ impl SiteClients {
         handshakes: Arc<HandshakeCounter>,
         site: String,
     ) -> Arc<Self> {
+        let (rounds, receiver) = watch::channel(Round::default());
         let clients = Arc::new(Self {
             member,
             handshakes,
             site,
             polled_at: Mutex::default(),
             failing: Mutex::default(),
+            rounds,
         });
-        tokio::spawn(Arc::clone(&clients).run());
+        tokio::spawn(Arc::clone(&clients).run(receiver));
         clients
     }
 
@@ -60,26 +69,32 @@ impl SiteClients {
         lock(&self.failing).contains(&service)
     }
 
-    async fn run(self: Arc<Self>) {
-        loop {
-            phalanx_status::next_tick(JUDGE_EVERY).await;
-            let polled = self.polled();
-            if polled.is_empty() {
-                lock(&self.failing).clear();
-                continue;
-            }
-            let status = self.member.shared.status.load_full();
-            // Sites with their own row table forward other clients.
-            let view = ClusterView::from(&*status.view);
-            let request = peer_rpc::Handshakes(polled.clone());
-            let (replies, _) = self.member.peers.ask_view(&view, self.member.local, request).await;
-            let evidence = replies.into_iter().flat_map(|(_, evidence)| evidence).collect();
-            let clients = Arc::clone(&self);
-            run_blocking(move || clients.judge(&status, &polled, evidence)).await;
+    /// Has the `polled` services judged by the evidence of the peers at this site.
+    pub(super) fn handle_evidence(
+        &self,
+        polled: BTreeSet<ServiceKey>,
+        of_peers: Vec<(ServiceBackend, Evidence)>,
+    ) {
+        // In the common case nothing is polled, and the task sleeps on.
+        if polled.is_empty() {
+            lock(&self.failing).clear();
+        } else {
+            self.rounds.send_replace(Round { polled, of_peers });
         }
     }
 
-    fn polled(&self) -> BTreeSet<ServiceKey> {
+    /// Judges the latest round. A probe takes seconds, which must not delay the next round or an ejection.
+    async fn run(self: Arc<Self>, mut rounds: watch::Receiver<Round>) {
+        while rounds.changed().await.is_ok() {
+            let Round { polled, of_peers } = rounds.borrow_and_update().clone();
+            let status = self.member.shared.status.load_full();
+            let clients = Arc::clone(&self);
+            run_blocking(move || clients.judge(&status, &polled, of_peers)).await;
+        }
+    }
+
+    /// Returns the services to judge.
+    pub(super) fn polled(&self) -> BTreeSet<ServiceKey> {
         let mut polled_at = lock(&self.polled_at);
         polled_at.retain(|_, at| at.elapsed() < POLLED_FOR);
         polled_at.keys().copied().collect()

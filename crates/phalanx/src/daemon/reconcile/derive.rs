@@ -65,7 +65,7 @@ pub(in crate::daemon) struct Drains {
 /// Returns what should be in force. A stage of `before` is reused if its inputs are the same, so the cost does not
 /// depend on the number of services unless they have changed.
 ///
-/// New backends need new tables, so only a rebuild passes `verdicts`, and has them selected again. Without `before`, no
+/// Pass `verdicts` to select the backends again. Only a rebuild does, because they need new tables. Without `before`, no
 /// check has a result yet.
 pub(super) fn derive(
     now: Instant,

@@ -143,9 +143,17 @@ impl ActionContext<'_> {
         let mut done = Done::default();
         let mut sentences = Vec::new();
         for target in &targets {
-            let (sentence, warning) = self.validate(order, target, value, (lasts, deadline))?;
-            sentences.push(sentence);
-            done.warnings.extend(warning);
+            sentences.push(match target {
+                Target::Member(id) => self.validate_for_member(order, *id, value, deadline)?,
+                Target::Backends(service, backends) => {
+                    self.validate_for_backends(order, service, backends, value)?;
+                    self.describe_backends(service, backends, value, deadline)
+                }
+            });
+            if takes_none(value) {
+                done.warnings.extend(self.warn_of_drain(target));
+            }
+
             let request = |subject| OverrideRequest {
                 subject,
                 value,
@@ -171,41 +179,10 @@ impl ActionContext<'_> {
                 }
             }
         }
-        done.done = joined(&targets, &sentences);
-        // A host with backends in several services gets one sentence for all of them.
-        if let (Some(host), [_, _, ..]) = (&order.host, &targets[..]) {
-            let services = targets.len();
-            done.done = match value {
-                OverrideValue::Weight(weight) if weight > 0 => {
-                    format!("host {host} now has weight {weight} in {services} services")
-                }
-                _ => {
-                    let fate = existing_connections(deadline);
-                    let except = drain_exception(targets.iter().filter_map(|target| match target {
-                        Target::Backends(service, _) => Some(*service),
-                        Target::Member(_) => None,
-                    }));
-                    let switched = targets.iter().filter_map(|target| match target {
-                        Target::Backends(service, backends) => {
-                            self.successor(service, backends).map(|_| service.name.clone())
-                        }
-                        Target::Member(_) => None,
-                    });
-                    let switched: Vec<String> = switched.collect();
-                    let switchover = if switched.is_empty() {
-                        String::new()
-                    } else {
-                        format!(
-                            ", but are reset in {}, where the drain is a switchover",
-                            name_lookup::list(&switched)
-                        )
-                    };
-                    format!(
-                        "host {host} is draining in {services} services: no member sends it new connections{except}; existing ones {fate}{switchover}"
-                    )
-                }
-            };
-        }
+        done.done = match &order.host {
+            Some(host) if targets.len() > 1 => self.describe_host(host, &targets, value, deadline),
+            _ => joined(&sentences),
+        };
         if !takes_none(value) && targets.iter().any(|target| self.is_drained(target)) {
             done.done += "; this ends its drain";
         }
@@ -229,114 +206,155 @@ impl ActionContext<'_> {
         }
     }
 
-    /// Refuses an override of one target, or returns the sentence that describes it and a warning.
-    fn validate(
+    /// Refuses a drain or a weight of a member, or describes it.
+    fn validate_for_member(
         &self,
         order: &Order,
-        target: &Target<'_>,
+        id: MemberId,
         value: OverrideValue,
-        (lasts, deadline): (Option<Duration>, Option<Duration>),
-    ) -> Result<(String, Option<String>), Refusal> {
-        let takes_none = takes_none(value);
-        let done = match target {
-            Target::Member(id) => {
-                let has_server = self.services.iter().any(|service| service.server_of(*id).is_some());
-                refuse_if(
-                    deadline.is_some() && !has_server,
-                    "deadline_ms",
-                    "a member drain takes no deadline, because its connections move to other members and are not reset; omit it",
-                )?;
-                if takes_none && !order.force {
-                    self.refuse_last_member(*id)?;
-                }
-                let name = self.name_of(*id);
-                match value {
-                    OverrideValue::Weight(weight) if weight > 0 => {
-                        format!(
-                            "{name} now has weight {weight}; it takes effect once flows have been transferred"
-                        )
-                    }
-                    _ if let Some(service) = self.switched_with(*id).next() => format!(
-                        "{name} is draining, which is a switchover of service {}: its VIPs are moving to other members, and \
-                         that service's connections are reset",
-                        service.name
-                    ),
-                    _ if has_server => {
-                        format!(
-                            "{name} is draining: its VIPs are moving to other members, and its server gets no new \
-                             connections{}; existing ones {}",
-                            drain_exception(
-                                self.services.iter().filter(|service| service.server_of(*id).is_some())
-                            ),
-                            existing_connections(deadline)
-                        )
-                    }
-                    _ => format!("{name} is draining: its connections are moving to other members"),
-                }
+        deadline: Option<Duration>,
+    ) -> Result<Sentence, Refusal> {
+        let with_server = || self.services.iter().filter(|service| service.server_of(id).is_some());
+        let has_server = with_server().next().is_some();
+        refuse_if(
+            deadline.is_some() && !has_server,
+            "deadline_ms",
+            "a member drain takes no deadline, because its connections move to other members and are not reset; omit it",
+        )?;
+        if takes_none(value) && !order.force {
+            self.refuse_last_member(id)?;
+        }
+        let predicate = match value {
+            OverrideValue::Weight(weight) if weight > 0 => {
+                format!("now has weight {weight}; it takes effect once flows have been transferred")
             }
-            Target::Backends(service, backends) => {
-                if takes_none && !order.force {
-                    self.refuse_last_backend(service, backends)?;
-                    self.refuse_passing_switchover(order, service, backends)?;
-                }
-                let has_failed = |backend: &&BackendKey| {
-                    let subject = Subject::Backend(service.key(), **backend);
-                    let set = self.exchange.overrides().get(self.now, &subject);
-                    set.is_some_and(|set| set.cause() == Some(Cause::Failure))
-                        && !self.has_standby_drain(&subject)
+            _ if let Some(service) = self.switched_with(id).next() => format!(
+                "is draining, which is a switchover of service {}: its VIPs are moving to other members, and that \
+                 service's connections are reset",
+                service.name
+            ),
+            _ if has_server => format!(
+                "is draining: its VIPs are moving to other members, and its server gets no new connections{}; \
+                 existing ones {}",
+                drain_exception(with_server()),
+                existing_connections(deadline)
+            ),
+            _ => "is draining: its connections are moving to other members".to_owned(),
+        };
+        Ok(Sentence { subject: self.name_of(id), service: None, predicate })
+    }
+
+    /// Refuses a drain or a weight that would leave a service without a backend, or return a failed one.
+    fn validate_for_backends(
+        &self,
+        order: &Order,
+        service: &ServiceSpec,
+        backends: &[BackendKey],
+        value: OverrideValue,
+    ) -> Result<(), Refusal> {
+        if order.force {
+            return Ok(());
+        }
+        if takes_none(value) {
+            self.refuse_last_backend(service, backends)?;
+            self.refuse_passing_switchover(order, service, backends)?;
+        }
+        // With manual recovery, only an undrain may return a failed backend. A weight would return it, and so would an
+        // override that expires, unless it is a host's drain, which keeps the existing one.
+        let replaces_and_expires = order.for_ms.is_some() && order.host.is_none();
+        if takes_none(value) && !replaces_and_expires {
+            return Ok(());
+        }
+        let has_failed = |backend: &&BackendKey| {
+            let subject = Subject::Backend(service.key(), **backend);
+            let set = self.exchange.overrides().get(self.now, &subject);
+            set.is_some_and(|set| set.cause() == Some(Cause::Failure)) && !self.has_standby_drain(&subject)
+        };
+        let Some(backend) = backends.iter().find(has_failed) else { return Ok(()) };
+        let reason = format!(
+            "backend {backend} of service {} has failed, and stays drained because on_recovery is \"manual\"; nothing \
+             was changed; run `phalanx undrain` first",
+            service.name
+        );
+        Err(Refusal::forcible(reason, ", or use --force"))
+    }
+
+    /// Describes a drain or a weight of some backends of a service.
+    fn describe_backends(
+        &self,
+        service: &ServiceSpec,
+        backends: &[BackendKey],
+        value: OverrideValue,
+        deadline: Option<Duration>,
+    ) -> Sentence {
+        let subject = match backends {
+            [backend] => format!("backend {backend}"),
+            _ => format!("each of the backends {}", names(backends)),
+        };
+        let predicate = match value {
+            OverrideValue::Weight(weight) if weight > 0 => format!("now has weight {weight} on all members"),
+            _ if let Some(next) = self.successor(service, backends) => format!(
+                "is draining, which is a switchover: {} becomes the writer, and the existing connections are reset",
+                next.label()
+            ),
+            _ => {
+                let deadline_effect = deadline_effect(service.protocol);
+                let fate = match deadline {
+                    None => existing_connections(None),
+                    Some(Duration::ZERO) => format!("{deadline_effect} now"),
+                    Some(_) => format!("{}, and then {deadline_effect}", existing_connections(deadline)),
                 };
-                // With manual recovery, only an undrain may return a failed backend. A weight would return it, and so
-                // would an override that expires, unless it is a host's drain, which keeps the existing one.
-                let would_return = !takes_none || lasts.is_some() && order.host.is_none();
-                if let Some(backend) =
-                    backends.iter().find(has_failed).filter(|_| would_return && !order.force)
-                {
-                    let reason = format!(
-                        "backend {backend} of service {} has failed, and stays drained because on_recovery is \"manual\"; nothing \
-                         was changed; run `phalanx undrain` first",
-                        service.name
-                    );
-                    return Err(Refusal::forcible(reason, ", or use --force"));
-                }
-                let name = match backends[..] {
-                    [backend] => {
-                        self.exchange.overrides().describe(&Subject::Backend(service.key(), backend))
-                    }
-                    _ => format!("each of the backends {} of service {}", names(backends), service.name),
-                };
-                match value {
-                    OverrideValue::Weight(weight) if weight > 0 => {
-                        format!("{name} now has weight {weight} on all members")
-                    }
-                    _ if let Some(next) = self.successor(service, backends) => format!(
-                        "{name} is draining, which is a switchover: {} becomes the writer, and the existing connections are reset",
-                        next.label()
-                    ),
-                    _ => {
-                        let deadline_effect = deadline_effect(service.protocol);
-                        let fate = match deadline {
-                            None => existing_connections(None),
-                            Some(Duration::ZERO) => format!("{deadline_effect} now"),
-                            Some(_) => {
-                                format!("{}, and then {deadline_effect}", existing_connections(deadline))
-                            }
-                        };
-                        format!(
-                            "{name} is draining: no member sends it new connections{}; existing ones {fate}",
-                            drain_exception([*service]),
-                        )
-                    }
-                }
+                let except = drain_exception([service]);
+                format!("is draining: no member sends it new connections{except}; existing ones {fate}")
             }
         };
-        let warning = match target {
-            _ if !takes_none => None,
+        Sentence { subject, service: Some(service.name.clone()), predicate }
+    }
+
+    /// Describes a drain or a weight of a host that has backends in several services, in one sentence for all of them.
+    fn describe_host(
+        &self,
+        host: &str,
+        targets: &[Target<'_>],
+        value: OverrideValue,
+        deadline: Option<Duration>,
+    ) -> String {
+        let count = targets.len();
+        if let OverrideValue::Weight(weight @ 1..) = value {
+            return format!("host {host} now has weight {weight} in {count} services");
+        }
+        let mut services = Vec::new();
+        let mut switched = Vec::new();
+        for target in targets {
+            if let Target::Backends(service, backends) = target {
+                services.push(*service);
+                if self.successor(service, backends).is_some() {
+                    switched.push(service.name.clone());
+                }
+            }
+        }
+        let except = drain_exception(services);
+        let fate = existing_connections(deadline);
+        let mut sentence = format!(
+            "host {host} is draining in {count} services: no member sends it new connections{except}; existing ones {fate}"
+        );
+        if !switched.is_empty() {
+            sentence += &format!(
+                ", but are reset in {}, where the drain is a switchover",
+                name_lookup::list(&switched)
+            );
+        }
+        sentence
+    }
+
+    /// Returns the warning about a drain of `target`, if it needs one.
+    fn warn_of_drain(&self, target: &Target<'_>) -> Option<String> {
+        match target {
             Target::Member(id) => self.warn_of_single_owner(*id),
             Target::Backends(service, backends) => self
                 .warn_of_spares(service, backends)
                 .or_else(|| self.warn_of_remote_backends(service, backends)),
-        };
-        Ok((done, warning))
+        }
     }
 
     /// Returns the drain of `subject` if a request for its host must leave that drain in force.
@@ -551,19 +569,29 @@ impl ActionContext<'_> {
     }
 }
 
-/// Joins the sentence of each target. Those that differ only in their service, as with a common name, become one.
-fn joined(targets: &[Target<'_>], sentences: &[String]) -> String {
-    let services = targets.iter().filter_map(|target| match target {
-        Target::Backends(service, _) => Some(service.name.clone()),
-        Target::Member(_) => None,
-    });
-    let services: Vec<String> = services.collect();
-    let all = format!("of services {} ", name_lookup::list(&services));
-    let about_all =
-        |(name, sentence): (&String, &String)| sentence.replacen(&format!("of service {name} "), &all, 1);
-    let mut combined: Vec<String> = services.iter().zip(sentences).map(about_all).collect();
-    combined.dedup();
-    if services.len() > 1 && combined.len() == 1 { combined.concat() } else { sentences.join("; ") }
+/// What an override does to one target.
+struct Sentence {
+    /// The member, or the backends without their service.
+    subject: String,
+    /// The name of the backends' service.
+    service: Option<String>,
+    predicate: String,
+}
+
+/// Joins the sentences of all targets. Those that differ only in their service, as with a common name, become one.
+fn joined(sentences: &[Sentence]) -> String {
+    if let [first, others @ ..] = sentences
+        && !others.is_empty()
+        && others.iter().all(|other| other.subject == first.subject && other.predicate == first.predicate)
+        && let Some(services) = sentences.iter().map(|one| one.service.clone()).collect::<Option<Vec<_>>>()
+    {
+        return format!("{} of services {} {}", first.subject, name_lookup::list(&services), first.predicate);
+    }
+    let text = |Sentence { subject, service, predicate }: &Sentence| match service {
+        Some(service) => format!("{subject} of service {service} {predicate}"),
+        None => format!("{subject} {predicate}"),
+    };
+    sentences.iter().map(text).collect::<Vec<_>>().join("; ")
 }
 
 /// Whether a backend or member with this override takes no new connections.

@@ -3,7 +3,7 @@
 use ipnet::IpNet;
 use phalanx_admin::{BlockOrder, Done, Refusal};
 use phalanx_config::{ServiceSpec, first, parse_source, services_named};
-use phalanx_control::overrides::{MAX_BLOCKS, OverrideRequest, OverrideValue, Subject, operator};
+use phalanx_control::overrides::{MAX_BLOCKS, OverrideRequest, OverrideValue, Overrides, Subject, operator};
 use phalanx_forwarder::Block;
 
 use super::name_lookup;
@@ -60,7 +60,8 @@ impl ActionContext<'_> {
             );
             return Err(Refusal::Invalid("prefix", message));
         }
-        let (now, overrides) = (self.now, self.exchange.overrides());
+        let now = self.now;
+        let overrides = self.exchange.overrides();
         let block = Block { service: service.map(ServiceSpec::key), prefix };
         let subject = Subject::Block(block);
         if overrides.get(now, &subject).is_none() && overrides.blocks(now).count() >= MAX_BLOCKS {
@@ -99,7 +100,8 @@ impl ActionContext<'_> {
             "for_ms",
             "unblock only clears a block and does not take this field; omit it",
         )?;
-        let (prefix, now, overrides) = (prefix(order)?, self.now, self.exchange.overrides());
+        let prefix = prefix(order)?;
+        let overrides = self.exchange.overrides();
         // Blocks are matched by the name stored with them, because their service may have been removed, or have passed
         // its name on to another one.
         let is_named = |block: &Block| {
@@ -107,33 +109,23 @@ impl ActionContext<'_> {
                 && block.service.map(|key| overrides.service_name(key)) == order.service.as_deref()
         };
         let (mut named, others): (Vec<Block>, Vec<Block>) =
-            overrides.blocks(now).map(|(block, _)| block).partition(is_named);
+            overrides.blocks(self.now).map(|(block, _)| block).partition(is_named);
         let was_blocked = !named.is_empty();
         if !was_blocked {
             // A member that is cut off may have the block.
             named.push(Block { service: self.service_of(order)?.map(ServiceSpec::key), prefix });
         }
-        let (scope, name) = (named[0].service, overrides.describe(&Subject::Block(named[0])));
+        let name = overrides.describe(&Subject::Block(named[0]));
+
         // Other blocks and `denied_sources` may still cover these clients, which the operator must learn.
-        let overlaps = |other: &IpNet| other.contains(&prefix) || prefix.contains(other);
-        let others = others.into_iter().filter(|other| {
-            overlaps(&other.prefix) && (scope.is_none() || other.service.is_none() || other.service == scope)
-        });
-        let commands: Vec<String> = others
-            .map(|other| {
-                format!("`phalanx unblock {}`", name_lookup::arguments(overrides, &Subject::Block(other)))
-            })
-            .collect();
-        let overlap = (!commands.is_empty()).then(|| {
-            format!("other blocks overlap {prefix}; clear them with {}", name_lookup::list(&commands))
-        });
-        if let Some(overlap) = overlap.as_ref().filter(|_| !was_blocked) {
+        let overlap = warn_of_overlap(overrides, named[0], others);
+        if !was_blocked && let Some(overlap) = &overlap {
             return Err(Refusal::Conflict(format!(
                 "{name} has no block of its own, so nothing was changed; {overlap}"
             )));
         }
         let denials = self.services_of(named[0]).filter_map(|service| {
-            let denied = service.denied_sources.iter().find(|denied| overlaps(denied))?;
+            let denied = service.denied_sources.iter().find(|denied| overlap_each_other(denied, &prefix))?;
             Some(format!("service {} has {denied} in denied_sources, which still applies", service.name))
         });
         let warnings = first(overlap.into_iter().chain(denials).collect::<Vec<_>>().into_iter());
@@ -178,4 +170,27 @@ impl ActionContext<'_> {
 
 fn prefix(order: &BlockOrder) -> Result<IpNet, Refusal> {
     parse_source(&order.prefix).map_err(|message| Refusal::Invalid("prefix", message))
+}
+
+/// Tells how to clear those of the `others` that cover some of the clients of `block`, in one of its services.
+fn warn_of_overlap(overrides: &Overrides, block: Block, others: Vec<Block>) -> Option<String> {
+    let mut commands = Vec::new();
+    for other in others {
+        let shares_service =
+            block.service.is_none() || other.service.is_none() || other.service == block.service;
+        if shares_service && overlap_each_other(&other.prefix, &block.prefix) {
+            commands.push(format!(
+                "`phalanx unblock {}`",
+                name_lookup::arguments(overrides, &Subject::Block(other))
+            ));
+        }
+    }
+    if commands.is_empty() {
+        return None;
+    }
+    Some(format!("other blocks overlap {}; clear them with {}", block.prefix, name_lookup::list(&commands)))
+}
+
+fn overlap_each_other(one: &IpNet, other: &IpNet) -> bool {
+    one.contains(other) || other.contains(one)
 }

@@ -113,7 +113,8 @@ impl ActionContext<'_> {
     /// Returns why draining `site` would cut clients off, or `None` if it is safe. It is unsafe if no other site could
     /// own the connections, or if a VIP that has a route now would be left without one.
     fn risk_of_draining(&self, site: &str, vips: &[VipStatus]) -> Option<String> {
-        let (now, overrides) = (self.now, self.exchange.overrides());
+        let now = self.now;
+        let overrides = self.exchange.overrides();
         // The members of a site that was just drained may not have gossiped that yet.
         let stays = |member: &MemberView| {
             member.liveness == Liveness::Alive

@@ -62,7 +62,8 @@ impl ActionContext<'_> {
         if self.successor(service, drained).is_none() && !drained.iter().any(returns_later) {
             return Ok(());
         }
-        let (name, backend) = (&service.name, super::names(drained));
+        let name = &service.name;
+        let backend = super::names(drained);
         let reason = format!(
             "{backend} is the primary of service {name}, which has on_recovery = \"manual\", and would return without its \
              substitute's writes; nothing was changed; switch over with `phalanx drain {name} {backend}`, and undrain it once \

@@ -28,24 +28,15 @@ impl ActionContext<'_> {
                 "undrain only clears an override and does not take this field; omit it",
             )?;
         }
-        let now = self.now;
-        let overrides = self.exchange.overrides();
         // An override can outlast its backend or member, so subjects are looked up among the overrides as well as in
         // the configuration.
-        let mut overridden = name_lookup::overridden_subjects(overrides, now, order);
-        if let Some(name) = order.service.as_deref().filter(|_| overridden.is_empty()) {
-            for service in services_named(self.services, name) {
-                let order = Order { service: Some(service.name.clone()), ..order.clone() };
-                overridden.extend(name_lookup::overridden_subjects(overrides, now, &order));
-            }
-        }
-        let resolved =
+        let mut overridden = self.overridden_subjects(order);
+        let configured =
             self.targets(order).map(|targets| targets.iter().flat_map(Target::subjects).collect::<Vec<_>>());
-        let subjects = match resolved {
+        let subjects = match configured {
             Ok(mut named) if let Some(host) = &order.host => {
-                named.extend(
-                    overridden.into_iter().filter(|subject| !named.contains(subject)).collect::<Vec<_>>(),
-                );
+                overridden.retain(|subject| !named.contains(subject));
+                named.extend(overridden);
                 return Ok(self.undrain_host(order, host, named));
             }
             // Of several backends on one address, those without an override need no change.
@@ -53,47 +44,62 @@ impl ActionContext<'_> {
             Err(refusal) if overridden.is_empty() => return Err(refusal),
             _ => overridden,
         };
-        let mut results = Vec::new();
-        for subject in &subjects {
-            let name = name_lookup::describe(overrides, subject);
-            let file =
-                configured_value(self.configured_services, self.local, self.configured_weight, subject);
-            let is_set = overrides.get(now, subject).is_some();
-            // An undrain clears only the subject's own override, so it would have no effect in these two cases.
-            if !is_set && file.as_deref() == Some("drain") {
-                return Err(Refusal::Conflict(format!(
-                    "{name} is drained in its service's definition, not by an override; set drain = false there, and reload or apply it; a Kubernetes node drains until it has a ready pod"
-                )));
-            }
-            if let Some(id) = self.drained_member_of(subject).filter(|_| !is_set) {
-                return Err(Refusal::Conflict(format!(
-                    "{name} is drained with its member; run `phalanx undrain --member {id}`",
-                    id = named(id)
-                )));
-            }
-            if self.stays_on_standby(subject) {
-                results.push(standby_note(&name));
-                continue;
-            }
-            let file = file.map(|file| format!(" ({file} on this member)")).unwrap_or_default();
-            results.push(match overrides.get(now, subject).and_then(|set| set.weight(now)) {
-                Some(weight) if order.keep_weight => {
-                    format!("{name}: no drain is in force; {} applies", describe(&weight))
-                }
-                Some(weight) => {
-                    format!(
-                        "{name}: override cleared, including {}; its configuration applies{file}",
-                        describe(&weight)
-                    )
-                }
-                None if is_set => format!("{name}: override cleared; its configuration applies{file}"),
-                None => format!("{name}: no override was set; its configuration applies{file}"),
-            });
-        }
+        let results = subjects.iter().map(|subject| self.validate_undrain(order, subject));
+        let done = results.collect::<Result<Vec<_>, _>>()?.join("; ");
         let warnings = subjects.iter().filter_map(|subject| self.warn_of_return(subject)).collect();
         let requests =
             subjects.into_iter().filter_map(|subject| self.undrain_request(order, subject)).collect();
-        Ok((requests, Done { done: results.join("; "), warnings, ..Done::default() }))
+        Ok((requests, Done { done, warnings, ..Done::default() }))
+    }
+
+    /// Finds the subjects of the overrides that `order` names. Its service may be the common name of several sites' services.
+    fn overridden_subjects(&self, order: &Order) -> Vec<Subject> {
+        let overrides = self.exchange.overrides();
+        let mut overridden = name_lookup::overridden_subjects(overrides, self.now, order);
+        if let Some(name) = order.service.as_deref().filter(|_| overridden.is_empty()) {
+            for service in services_named(self.services, name) {
+                let order = Order { service: Some(service.name.clone()), ..order.clone() };
+                overridden.extend(name_lookup::overridden_subjects(overrides, self.now, &order));
+            }
+        }
+        overridden
+    }
+
+    /// Refuses the undrain of one subject, or describes it.
+    fn validate_undrain(&self, order: &Order, subject: &Subject) -> Result<String, Refusal> {
+        let overrides = self.exchange.overrides();
+        let name = name_lookup::describe(overrides, subject);
+        let file = configured_value(self.configured_services, self.local, self.configured_weight, subject);
+        let set = overrides.get(self.now, subject);
+        // An undrain clears only the subject's own override, so it would have no effect in these two cases.
+        if set.is_none() && file.as_deref() == Some("drain") {
+            return Err(Refusal::Conflict(format!(
+                "{name} is drained in its service's definition, not by an override; set drain = false there, and reload or apply it; a Kubernetes node drains until it has a ready pod"
+            )));
+        }
+        if set.is_none()
+            && let Some(id) = self.drained_member_of(subject)
+        {
+            let id = named(id);
+            return Err(Refusal::Conflict(format!(
+                "{name} is drained with its member; run `phalanx undrain --member {id}`"
+            )));
+        }
+        if self.stays_on_standby(subject) {
+            return Ok(standby_note(&name));
+        }
+        let file = file.map(|file| format!(" ({file} on this member)")).unwrap_or_default();
+        Ok(match set.and_then(|set| set.weight(self.now)) {
+            Some(weight) if order.keep_weight => {
+                format!("{name}: no drain is in force; {} applies", describe(&weight))
+            }
+            Some(weight) => {
+                let weight = describe(&weight);
+                format!("{name}: override cleared, including {weight}; its configuration applies{file}")
+            }
+            None if set.is_some() => format!("{name}: override cleared; its configuration applies{file}"),
+            None => format!("{name}: no override was set; its configuration applies{file}"),
+        })
     }
 
     /// Returns a warning if `subject` was drained for a failure, and is still unhealthy. After the undrain, it takes

@@ -105,38 +105,38 @@ pub fn judge_services(
     now: Instant,
     services: &[ServiceSpec],
     overrides: &Overrides,
-    reports: ClusterEvidence,
+    evidence: ClusterEvidence,
 ) -> Findings {
-    let members = reports.peers.len() as u64 + 1;
-    let own = by_service(ByService::new(), reports.own);
-    let of_peers = reports.peers.iter().cloned().fold(ByService::new(), by_service);
-    let all = reports.peers.into_iter().fold(own.clone(), by_service);
+    let members = evidence.peers.len() as u64 + 1;
+    let own = by_service(ByService::new(), evidence.own);
+    let of_peers = evidence.peers.iter().cloned().fold(ByService::new(), by_service);
+    let all = evidence.peers.into_iter().fold(own.clone(), by_service);
     let mut findings = Findings::default();
     for service in services {
         if let Some((own, all)) = own.get(&service.key()).zip(all.get(&service.key())) {
             let has_affinity = service.affinity.is_some();
-            let are_refusing = reports.refused.contains(&service.key());
-            let symptoms = Symptoms { are_refusing, unserved: &reports.unserved };
-            if let Some(verdict) = judge(all, has_affinity) {
-                findings.add(service, &verdict, Extent::All, symptoms);
+            let are_refusing = evidence.refused.contains(&service.key());
+            let symptoms = Symptoms { are_refusing, unserved: &evidence.unserved };
+            if let Some(diagnosis) = judge(all, has_affinity) {
+                findings.add(service, &diagnosis, Extent::All, symptoms);
                 // An ejection needs every member's evidence, because the backend may work for a member that did not
                 // reply.
-                if let Diagnosis::Backends(backends) = verdict
+                if let Diagnosis::Backends(backends) = diagnosis
                     && service.eject_for.is_some()
-                    && reports.is_complete
+                    && evidence.is_complete
                 {
                     findings.ejections.push((service.key(), backends));
                 }
-            } else if let Some(verdict) = judge(own, has_affinity)
+            } else if let Some(diagnosis) = judge(own, has_affinity)
                 .filter(|_| !are_refusing && is_significant(own, all, members))
-                .and_then(|verdict| where_peers_succeed(verdict, own, of_peers.get(&service.key())?))
+                .and_then(|diagnosis| where_peers_succeed(diagnosis, own, of_peers.get(&service.key())?))
             {
-                findings.add(service, &verdict, Extent::Through(reports.local), symptoms);
-            } else if let Some(verdict) = judge_share(all, has_affinity) {
-                findings.add(service, &verdict, Extent::Share, symptoms);
+                findings.add(service, &diagnosis, Extent::Through(evidence.local), symptoms);
+            } else if let Some(diagnosis) = judge_share(all, has_affinity) {
+                findings.add(service, &diagnosis, Extent::Share, symptoms);
             }
         }
-        findings.add_silent(service, &reports.silent);
+        findings.add_silent(service, &evidence.silent);
         // An ejected backend gets no handshakes to judge, so the ejection itself keeps its problem listed.
         for backend in service.backends.iter().filter(|backend| is_ejected(now, service, backend, overrides))
         {
@@ -179,8 +179,8 @@ enum Effect {
 }
 
 impl Symptoms<'_> {
-    fn effect(self, service: &ServiceSpec, verdict: &Diagnosis) -> Effect {
-        let failing = service.backends.iter().map(BackendSpec::key).filter(|backend| match verdict {
+    fn effect(self, service: &ServiceSpec, diagnosis: &Diagnosis) -> Effect {
+        let failing = service.backends.iter().map(BackendSpec::key).filter(|backend| match diagnosis {
             Diagnosis::Service => true,
             Diagnosis::Backends(failing) => failing.contains(backend),
         });
@@ -218,11 +218,11 @@ impl Findings {
     }
 
     /// Adds a failure for the service or for each failing backend, with the likely causes.
-    fn add(&mut self, service: &ServiceSpec, verdict: &Diagnosis, extent: Extent, symptoms: Symptoms<'_>) {
+    fn add(&mut self, service: &ServiceSpec, diagnosis: &Diagnosis, extent: Extent, symptoms: Symptoms<'_>) {
         let name = &service.name;
-        let effect = symptoms.effect(service, verdict);
+        let effect = symptoms.effect(service, diagnosis);
         let is_critical = effect == Effect::Outage;
-        let causes = likely_causes(service.method, *verdict == Diagnosis::Service);
+        let causes = likely_causes(service.method, *diagnosis == Diagnosis::Service);
         let causes = match extent {
             _ if symptoms.are_refusing => REFUSAL_CAUSES.to_owned(),
             // A complete outage looks like a share while the evidence still has earlier successes.
@@ -236,7 +236,7 @@ impl Findings {
             Extent::Through(member) => ("clients", format!(" through member {} only", named(member))),
             Extent::Share => ("some clients", String::new()),
         };
-        let Diagnosis::Backends(failing) = verdict else {
+        let Diagnosis::Backends(failing) = diagnosis else {
             if effect != Effect::HiddenByRetries {
                 let detail = format!(
                     "{who} cannot connect to service {name}{path}; likely causes: {causes}; or a scanner that ignores replies outnumbers the clients, which `phalanx top` shows"
@@ -270,16 +270,16 @@ fn by_service(mut all: ByService, evidence: Vec<(ServiceBackend, Evidence)>) -> 
     all
 }
 
-/// Narrows a verdict on this member's `own` evidence to the backends that work for its peers. Only that shows a fault in this
+/// Narrows a diagnosis on this member's `own` evidence to the backends that work for its peers. Only that shows a fault in this
 /// member's path. A backend that fails a share of everyone's clients looks dead to a member whose handshakes complete at their
 /// backups.
 fn where_peers_succeed(
-    verdict: Diagnosis,
+    diagnosis: Diagnosis,
     own: &[(BackendKey, Evidence)],
     of_peers: &[(BackendKey, Evidence)],
 ) -> Option<Diagnosis> {
     let working = working_backends(of_peers);
-    match verdict {
+    match diagnosis {
         Diagnosis::Service => {
             let mut failing = own.iter().filter(|(_, evidence)| evidence.counts().1 > 0);
             failing.any(|(backend, _)| working.contains(backend)).then_some(Diagnosis::Service)

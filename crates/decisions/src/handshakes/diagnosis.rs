@@ -56,7 +56,8 @@ pub enum Diagnosis {
 ///
 /// With client affinity a single host's SYNs all reach one backend, so only retransmissions count against a backend.
 pub fn judge(evidence: &[(BackendKey, Evidence)], has_affinity: bool) -> Option<Diagnosis> {
-    let (mut failing, mut service_fails) = (BTreeSet::new(), false);
+    let mut failing = BTreeSet::new();
+    let mut service_fails = false;
     for span in 0..SPANS.len() {
         let backends = by_backend(evidence, span);
         let sum = |is_included: fn(&Span) -> bool| {

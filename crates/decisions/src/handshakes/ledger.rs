@@ -53,7 +53,8 @@ impl Tally {
         if failure == Failure::CompletedLate {
             return Self { late: 1, ..Self::default() };
         }
-        let (is_retried, is_again) = (failure == Failure::Retried, failure == Failure::AbandonedAgain);
+        let is_retried = failure == Failure::Retried;
+        let is_again = failure == Failure::AbandonedAgain;
         Self {
             completed: 0,
             retried: is_retried.into(),

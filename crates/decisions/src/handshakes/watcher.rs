@@ -73,49 +73,60 @@ impl Watcher {
         has_record: impl Fn(&FlowKey) -> bool,
     ) -> Vec<(Record, Failure)> {
         for record in records.filter(is_opening) {
-            let last_syn = now.checked_sub(Duration::from_millis(record.idle_ms.into())).unwrap_or(now);
-            if let Some(known) = self.open.get_mut(&record.key) {
-                known.is_retried |= last_syn >= known.first_syn + RETRANSMISSION_AFTER;
-                known.scanned = now;
-            } else if self.open.len() < MAX_TRACKED {
-                let (first_syn, scanned) = (last_syn, now);
-                let new = Handshake {
-                    record,
-                    first_syn,
-                    scanned,
-                    is_retried: false,
-                    is_reported: false,
-                    is_excused: false,
-                };
-                self.open.insert(record.key, new);
-            }
+            self.track(now, record);
         }
-        let (mut failed, mut late, mut lookups) = (Vec::new(), Vec::new(), 0..MAX_LOOKUPS);
-        self.open.retain(|key, handshake| {
-            let is_open = handshake.scanned == now;
-            if handshake.is_excused {
-                return is_open;
-            }
-            // A record that has left no established one behind has expired or was evicted.
-            let has_failed = !handshake.is_reported
-                && if is_open {
-                    now >= handshake.first_syn + PATIENCE
-                } else {
-                    lookups.next().is_some() && !has_record(key)
-                };
-            if has_failed {
+
+        let mut failed = Vec::new();
+        let mut late = Vec::new();
+        let mut lookups = 0;
+        for (key, handshake) in self.open.iter_mut().filter(|(_, handshake)| !handshake.is_excused) {
+            let has_failed = if handshake.scanned == now {
+                now >= handshake.first_syn + PATIENCE
+            } else if lookups < MAX_LOOKUPS {
+                // A half-open record that has left no established one behind has expired or was evicted.
+                lookups += 1;
+                let has_completed = has_record(key);
+                if has_completed && handshake.is_reported {
+                    late.push((handshake.record, Failure::CompletedLate));
+                }
+                !has_completed
+            } else {
+                false
+            };
+            if has_failed && !handshake.is_reported {
                 handshake.is_reported = true;
                 failed.push((handshake.record, handshake.is_retried));
-            } else if handshake.is_reported && !is_open && lookups.next().is_some() && has_record(key) {
-                late.push((handshake.record, Failure::CompletedLate));
             }
-            is_open
-        });
+        }
+        self.open.retain(|_, handshake| handshake.scanned == now);
         self.abandoned.retain(|_, at| now < *at + REPEATS_WITHIN);
-        let classify = |(record, is_retried): (Record, bool)| {
-            (record, if is_retried { Failure::Retried } else { self.abandon(now, &record.key) })
-        };
-        failed.into_iter().map(classify).chain(late).collect()
+
+        let mut failures = Vec::new();
+        for (record, is_retried) in failed {
+            let how = if is_retried { Failure::Retried } else { self.abandon(now, &record.key) };
+            failures.push((record, how));
+        }
+        failures.extend(late);
+        failures
+    }
+
+    /// Notes that the scan at `now` has this half-open record.
+    fn track(&mut self, now: Instant, record: Record) {
+        let last_syn = now.checked_sub(Duration::from_millis(record.idle_ms.into())).unwrap_or(now);
+        if let Some(known) = self.open.get_mut(&record.key) {
+            known.is_retried |= last_syn >= known.first_syn + RETRANSMISSION_AFTER;
+            known.scanned = now;
+        } else if self.open.len() < MAX_TRACKED {
+            let new = Handshake {
+                record,
+                first_syn: last_syn,
+                scanned: now,
+                is_retried: false,
+                is_reported: false,
+                is_excused: false,
+            };
+            self.open.insert(record.key, new);
+        }
     }
 
     /// Counts none of the last scan's open handshakes as failed. A connection that finds the flow table full keeps its half-open

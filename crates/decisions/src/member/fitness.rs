@@ -2,15 +2,15 @@
 //!
 //! Gossip does not notice a member that is alive but has lost its path to the backends or the clients. Each member
 //! therefore compares its *outage*, the services that it cannot serve, with its peers' reports. The result is its
-//! *verdict*.
+//! *judgement*.
 //!
 //! ```text
-//!   own observations ──► Evidence ──┐
-//!                           │       ├──► judge ──► Verdict ──► holds, resets, the weight, the routes, problems
-//!       Queries ◄───────────┘       │
-//!          └──► peers ──► Reports ──┘
+//!   own observations ──► OwnCondition ──┐
+//!                           │           ├──► judge ──► Judgement ──► holds, resets, the weight, the routes, problems
+//!       Queries ◄───────────┘           │
+//!          └──► peers ──► PeerServices ─┘
 //! ```
-//! The drivers only observe, and the verdict is never an observation. [`routers`] says what the tests of a router mean,
+//! The drivers only observe, and the judgement is never an observation. [`routers`] says what the tests of a router mean,
 //! which [`router_watch`] and [`prober`] run.
 
 use std::collections::BTreeMap;
@@ -77,7 +77,7 @@ impl Judgement {
     }
 }
 
-/// Decides whether a member is cut off, and which flows and routes it leaves to a peer. `last` is the previous verdict.
+/// Decides whether a member is cut off, and which flows and routes it leaves to a peer. `last` is the previous judgement.
 ///
 /// Call it several times per second, and when `peers` has the replies to a query.
 pub fn judge(now: Instant, own: &OwnCondition<'_>, peers: &PeerServices, last: &Judgement) -> Judgement {

@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use phalanx_admin::{ClusterProblem, Code};
+
 /// The name of the network interface of every lab host.
 pub const INTERFACE: &str = "eth0";
 /// The service's port.
@@ -35,6 +37,11 @@ pub enum Topology {
 }
 
 impl Topology {
+    /// Returns true if the problem can arise. Only members that answer ARP or NDP on one LAN can contend for a VIP.
+    pub(crate) fn permits(self, problem: &ClusterProblem) -> bool {
+        self == Self::Arp || problem.code != Code::SplitBrain.name()
+    }
+
     /// The topology's name on the command line.
     pub const fn as_str(self) -> &'static str {
         match self {

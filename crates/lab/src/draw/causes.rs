@@ -9,6 +9,7 @@ use phalanx_forwarder::BackendKey;
 
 use crate::environment::CLEARED_WITHIN;
 use crate::limits::MERGE;
+use crate::topology::Topology;
 use crate::traffic::Broken;
 
 /// The time in which a member rejoins, or a backend passes its checks again.
@@ -41,7 +42,7 @@ impl Disturbances {
     }
 
     /// Returns true if the problem follows from a current or recent disturbance.
-    pub(crate) fn explain(&self, problem: &ClusterProblem, now: Instant) -> bool {
+    pub(crate) fn explain(&self, topology: Topology, problem: &ClusterProblem, now: Instant) -> bool {
         let Some(code) = Code::ALL.iter().copied().find(|code| code.name() == problem.code) else {
             return false;
         };
@@ -49,7 +50,8 @@ impl Disturbances {
             Code::MemberUnstable | Code::LinkUnstable => CLEARED_WITHIN,
             _ => code.definition().clear_after + RECOVERY,
         };
-        self.0.iter().any(|(scope, at)| now <= *at + linger && follows_from(*scope, code, problem))
+        topology.permits(problem)
+            && self.0.iter().any(|(scope, at)| now <= *at + linger && follows_from(*scope, code, problem))
     }
 }
 
@@ -172,8 +174,14 @@ mod tests {
             };
             let now = start + Duration::from_secs(seconds);
             assert_eq!(
-                disturbances.explain(&problem, now),
+                disturbances.explain(Topology::Arp, &problem, now),
                 is_explained,
+                "{scope:?}, {seconds} s: {problem:?}"
+            );
+            let without_lan = disturbances.explain(Topology::Bgp, &problem, now);
+            assert_eq!(
+                without_lan,
+                is_explained && code != Code::SplitBrain,
                 "{scope:?}, {seconds} s: {problem:?}"
             );
         }

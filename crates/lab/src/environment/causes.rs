@@ -6,11 +6,13 @@ use phalanx_admin::{ClusterProblem, Code};
 use phalanx_forwarder::BackendKey;
 
 use super::{Channel, Fault};
+use crate::topology::Topology;
 
 /// A fault, with the names that the API has for what it affects.
 #[derive(Clone, Debug)]
 pub(crate) struct Cause {
     pub(crate) fault: Fault,
+    pub(crate) topology: Topology,
     pub(crate) service: String,
     pub(crate) vip: IpAddr,
     /// The backend that has the fault, if any.
@@ -51,6 +53,9 @@ impl Cause {
 
     /// Returns true if the problem names the fault or a consequence of it. Any other problem would mislead an operator.
     pub(crate) fn explains(&self, problem: &ClusterProblem) -> bool {
+        if !self.topology.permits(problem) {
+            return false;
+        }
         let consequences: &[Code] = match self.fault {
             // The peers take the member's addresses at once, and it keeps them until it has demoted itself.
             Fault::Block(Channel::HandOffs, ..) => {

@@ -170,7 +170,7 @@ impl Lab {
             self.drawn.disturbances.note(scope, now);
         }
         for problem in reported {
-            if !self.drawn.disturbances.explain(&problem, now)
+            if !self.drawn.disturbances.explain(self.world.options.topology, &problem, now)
                 && self.drawn.false_problems.insert((problem.code.clone(), problem.subject.clone()))
             {
                 let sentence = format!(

@@ -132,6 +132,12 @@ impl Lab {
 
     fn cause(&self, fault: Fault) -> Cause {
         let backend = fault.target().filter(|_| fault.is_at_backend()).map(|number| self.backend_key(number));
-        Cause { fault, service: self.services.name(), vip: self.world.service(), backend }
+        Cause {
+            fault,
+            topology: self.world.options.topology,
+            service: self.services.name(),
+            vip: self.world.service(),
+            backend,
+        }
     }
 }

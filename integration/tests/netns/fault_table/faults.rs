@@ -106,6 +106,8 @@ impl Fault {
         Duration::from_secs(match self {
             // New connections wait about 4 s, until the server on the member has failed its checks.
             _ if self.takes_server(recipe) => 10,
+            // The README has 0.3 s, and 1 s for a new connection.
+            Self::PowerLoss if recipe == Recipe::Pair => 2,
             // The manual has up to 1.5 s.
             Self::PowerLoss | Self::Kill | Self::Restart | Self::Pause => 5,
             Self::GossipBlocked | Self::TransferBlocked | Self::ForeignProgram => 5,
@@ -155,7 +157,9 @@ impl Fault {
             // The peers take the member's addresses at once, and it keeps them until it has demoted itself.
             (Self::HandOffsBlocked, Recipe::SharedHosts) => &["member_isolated", "split_brain"],
             // Each member suspects the other, so both claim the addresses until one cedes them.
-            (Self::HandOffsBlocked, _) => &["split_brain"],
+            (Self::HandOffsBlocked, Recipe::Pair | Recipe::TwoNics | Recipe::Direct | Recipe::FloatingIp) => {
+                &["split_brain"]
+            }
             _ => &[],
         }
     }

@@ -17,7 +17,7 @@ test_variants!(tftp_needs_all_ports_and_affinity);
 
 fn tftp_needs_all_ports_and_affinity(variant: Variant) {
     let site = variant.site(2, BACKENDS as u32, &[]);
-    let _servers: Vec<KillOnDrop> = (0..BACKENDS).map(|backend| start_server(&site, backend)).collect();
+    let servers: Vec<KillOnDrop> = (0..BACKENDS).map(|backend| start_server(&site, backend)).collect();
     let clients = site.add_clients(1, 20);
     let deploy = |port: &str, affinity: &str| {
         let lines = format!(
@@ -36,6 +36,18 @@ fn tftp_needs_all_ports_and_affinity(variant: Variant) {
         deploy(port, affinity);
         assert!(clients.iter().any(|client| download(&site, *client).is_err()), "{port} {affinity}");
     }
+
+    // The failed downloads have left transfers behind, each in a process of its own.
+    assert!(count_processes(&site) > 2 * BACKENDS, "only the servers and their `unshare` run");
+    drop(servers);
+    until("the servers' processes have ended", || count_processes(&site) == 0);
+}
+
+/// Counts the processes whose command line has the directory of one of the site's servers.
+fn count_processes(site: &Site) -> usize {
+    let found =
+        Command::new("pgrep").arg("--full").arg(site.directory.path().join("tftp")).output().expect("pgrep");
+    text(&found.stdout).lines().count()
 }
 
 fn content(backend: usize) -> String {
@@ -46,16 +58,10 @@ fn start_server(site: &Site, backend: usize) -> KillOnDrop {
     let root = site.directory.path().join(format!("tftp{backend}"));
     std::fs::create_dir(&root).expect("a directory");
     std::fs::write(root.join("name"), content(backend)).expect("write");
-    let mut command = Command::new("/usr/sbin/in.tftpd");
-    // The process of a failed transfer ends soon, after retransmissions that begin at 100 ms.
-    command.args([
-        "--foreground",
-        "--retransmit",
-        "100000",
-        "--address",
-        &site.vip(PORT).to_string(),
-        "--secure",
-    ]);
+    // The process of a transfer changes its user, and outlives the server. A PID namespace ends it with the server.
+    let mut command = Command::new("unshare");
+    command.args(["--pid", "--kill-child", "/usr/sbin/in.tftpd", "--foreground"]);
+    command.args(["--address", &site.vip(PORT).to_string(), "--secure"]);
     KillOnDrop(site.world.backends[backend].netns.spawn(command.arg(root)).expect("tftpd-hpa"))
 }
 

@@ -2,6 +2,7 @@ use phalanx_admin::{Code, ProblemSeverity, Subject};
 
 use super::*;
 use crate::environment::{Channel, Direction, Fault};
+use crate::topology::Topology;
 
 /// A problem about a member, and the seconds in which it is listed.
 type Listed = (Code, u32, Range<u64>);
@@ -30,7 +31,13 @@ fn violations(failures: &[(u64, u64)], members: &[&[Listed]]) -> Vec<String> {
     let samples: Vec<Vec<_>> =
         members.iter().map(|listed| (0..200).map(|second| sample(listed, second)).collect()).collect();
     let fault = Fault::Block(Channel::HandOffs, Direction::In, 2);
-    let cause = Cause { fault, service: "web".to_owned(), vip: [192, 0, 2, 1].into(), backend: None };
+    let cause = Cause {
+        fault,
+        topology: Topology::Routed,
+        service: "web".to_owned(),
+        vip: [192, 0, 2, 1].into(),
+        backend: None,
+    };
     let faults = [Injected { cause, active: at(10)..at(60) }];
     let failures = failures.iter().map(|(from, to)| at(*from)..at(*to)).collect();
     Timeline { run: start..at(200), faults: &faults, failures, samples: &samples }.check().1
@@ -57,6 +64,13 @@ fn another_code_or_subject_names_nothing_and_has_no_cause() {
         assert!(matches!(&found[..], [_, last] if last.contains("at 12 s has no cause")), "{found:?}");
     }
     assert_eq!(violations(&[], &[&[(BLOCKED, 2, 5..6)]]).len(), 1, "it precedes the fault");
+}
+
+#[test]
+fn blocked_hand_offs_explain_no_split_brain_outside_a_lan() {
+    let with = |code| violations(&[], &[&[(BLOCKED, 2, 12..60), (code, 2, 12..60)]]);
+    assert_eq!(with(Code::MemberIsolated), [""; 0]);
+    assert!(matches!(&with(Code::SplitBrain)[..], [only] if only.contains("has no cause")));
 }
 
 #[test]

@@ -72,10 +72,10 @@ pub(crate) fn run(options: &Options, candidates: &[Candidate]) -> Result<()> {
         anyhow::Ok(Contender { name: name.to_owned(), pair })
     };
     let first = &candidates[0];
-    let mut contenders = vec![
-        start("HAProxy", Balancer::Haproxy, variant, first)?,
-        start("nftables", Balancer::Nftables, variant, first)?,
-    ];
+    let mut contenders = vec![start("HAProxy", Balancer::Haproxy, variant, first)?];
+    if !has_ufw {
+        contenders.push(start("nftables", Balancer::Nftables, variant, first)?);
+    }
     for candidate in candidates {
         contenders.push(start(&candidate.name, Balancer::Phalanx("snat"), variant, candidate)?);
     }
@@ -85,7 +85,7 @@ pub(crate) fn run(options: &Options, candidates: &[Candidate]) -> Result<()> {
         for candidate in candidates {
             twins.push(start(&candidate.name, Balancer::Phalanx("snat"), variant, candidate)?);
         }
-        contenders.remove(NFTABLES);
+
         thread::sleep(HANDOVER);
         return compare_ufw(options, &contenders.iter().zip(&twins).collect::<Vec<_>>());
     }

@@ -24,7 +24,8 @@ pub struct DoctorReport {
 /// The results of one kind of test, on all members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DoctorCheck {
-    /// `gossip`, `quic`, `handoffs`, `mtu`, `source_filter`, `backends`, `vips`, `clocks`, `firewall` or `host`.
+    /// `gossip`, `quic`, `handoffs`, `mtu`, `source_filter`, `stateful_filter`, `backends`, `source_prefix`, `vips`,
+    /// `clients`, `bgp`, `clocks`, `firewall` or `host`.
     pub name: String,
     /// What the check tests, for people.
     pub description: String,

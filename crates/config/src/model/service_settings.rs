@@ -59,8 +59,8 @@ settings! {
         ///
         /// Value: `"members"`. Default: the backends in `[[service.backend]]`.
         pub backends: Option<BackendSource>,
-        /// With `backends = "members"`: whether all members take new connections, or only the one that has the VIP. Open
-        /// connections stay on their server when the VIP moves.
+        /// With `backends = "members"`: whether all members take new connections, or only the one that has the VIP. `on_move`
+        /// decides what happens to the open connections when the VIP moves.
         ///
         /// Default: `"all"`.
         pub active: Option<Active>,

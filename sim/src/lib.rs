@@ -26,6 +26,7 @@ pub mod double_failure;
 pub mod fault_detection;
 pub mod faults;
 pub mod forwarder;
+mod member;
 mod microflow_cache;
 pub mod runner;
 pub mod schedule;

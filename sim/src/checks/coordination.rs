@@ -25,7 +25,7 @@ pub struct Coordinates {
 
 fn is_demoted(world: &World, node: usize) -> bool {
     let process = world.nodes[node].process.as_ref();
-    process.is_some_and(|process| process.coordination.verdict.flows.better().is_some())
+    process.is_some_and(|process| process.decisions.is_demoted())
 }
 
 impl Checker for Coordinates {
@@ -92,11 +92,11 @@ impl Checker for Coordinates {
         for at in world.running() {
             let (name, node) = (at + 1, &world.nodes[at]);
             let Some(process) = &node.process else { continue };
-            let drained = process.backends.drained(node.clock(world.epoch(), world.now));
+            let drained = process.drained_backends(node.clock(world.epoch(), world.now));
             if drained != self.drained {
                 findings.violate(format!("m{name} drains {drained:?} instead of {:?}", self.drained));
             }
-            let reset = process.backends.reset();
+            let reset = process.reset_backends();
             if reset != dead {
                 findings.violate(format!("m{name} resets the flows of {reset:?} instead of {dead:?}"));
             }

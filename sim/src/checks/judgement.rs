@@ -46,7 +46,7 @@ impl Checker for Judges {
             if known.0 != truth {
                 *known = (truth, world.now);
             }
-            let verdict = &process.coordination.verdict;
+            let verdict = &process.decisions.fitness;
             let is_cut_off = verdict.isolation == Isolation::CutOff;
             let has_stepped_aside = verdict.flows.better().is_some();
             let mistake = match truth {

@@ -18,10 +18,10 @@ use phalanx_decisions::backends::FailoverProblem;
 use phalanx_flow::MemberId;
 
 use super::clients::{Attempt, Connection};
-use super::member::index_of;
 use super::scenario::{Change, Database, Filter, Scenario, Scope};
 use super::{Planted, World};
 use crate::checks::Violation;
+use crate::member::index_of;
 
 /// The time that the members have, beyond their checks, to exchange votes and to build their tables.
 const SLACK: Duration = Duration::from_secs(3);
@@ -233,7 +233,7 @@ impl World<'_> {
         self.check_connections();
         let processes = self.machines.iter().filter_map(|machine| machine.process.as_ref());
         let findings: Vec<FailoverProblem> =
-            processes.flat_map(|process| process.verdicts.findings(self.clock())).collect();
+            processes.flat_map(|process| process.decisions.verdicts.findings(self.clock())).collect();
         let is_blocked =
             |finding: &FailoverProblem| matches!(finding, FailoverProblem::FailoverBlocked { .. });
         self.checkers.report.has_reported_block |= findings.iter().any(is_blocked);
@@ -639,11 +639,7 @@ impl World<'_> {
                     format!("a client of m{} does not reach the writer: {attempt:?}", member + 1),
                 );
             }
-            if self.machines[member]
-                .process
-                .as_ref()
-                .is_some_and(|process| process.fitness.flows.better().is_some())
-            {
+            if self.machines[member].process.as_ref().is_some_and(|process| process.decisions.is_demoted()) {
                 self.violate("recovers", format!("m{} still owns no flows", member + 1));
             }
         }
@@ -672,7 +668,7 @@ impl World<'_> {
         let machine = &self.machines[member];
         let service = &machine.file.services[0];
         let subject = Subject::Backend(service.key(), service.backends[server].key());
-        machine.process.as_ref()?.overrides.overrides().get(self.clock(), &subject)
+        machine.process.as_ref()?.decisions.overrides.overrides().get(self.clock(), &subject)
     }
 
     /// Iterates over the members that check a working server with success, and that clients reach.

@@ -1,15 +1,16 @@
 //! Runs a member's checks over the simulated network, on the schedule of the `health` crate.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use phalanx_config::CheckKey;
-use phalanx_decisions::backends::{CheckResult, Checked, Subscriber};
+use phalanx_decisions::backends::{CheckResult, Subscriber};
 use rand::RngExt as _;
 
 use super::member::Input;
 use super::scenario::Filter;
 use super::{Planted, STEP, World};
+use crate::member::checked;
 
 /// TCP repeats a SYN after this time, and doubles it each time.
 const FIRST_RETRANSMISSION: Duration = Duration::from_secs(1);
@@ -150,14 +151,7 @@ impl World<'_> {
     }
 
     fn end_check(&mut self, member: usize, index: usize, began: Duration, outcome: CheckResult) {
-        let checked = Checked {
-            began: self.epoch + began,
-            ended: self.clock(),
-            wall_clock: SystemTime::UNIX_EPOCH,
-            outcome,
-            reason: String::new(),
-            symptom: None,
-        };
+        let checked = checked(self.epoch + began, self.clock(), outcome);
         let Some(process) = self.machines[member].process.as_mut() else { return };
         let check = &mut process.checks[index];
         check.state = State::Idle;

@@ -10,8 +10,8 @@ use phalanx_forwarder::Traffic;
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 
-use super::member::index_of;
 use super::{Planted, World};
+use crate::member::index_of;
 
 /// The clients keep this many connections to each server open.
 const POOL_SIZE: usize = 12;
@@ -84,7 +84,7 @@ impl World<'_> {
         if process.is_withheld {
             return Attempt::Ignored;
         }
-        let service = &process.services.served[0];
+        let service = &process.decisions.services.served[0];
         let mut usable: Vec<BackendId> =
             process.selection.usable[0].iter().map(|backend| backend.id).collect();
         if usable.is_empty() && self.planted == Some(Planted::SpareUsedAtOnce) {
@@ -98,16 +98,18 @@ impl World<'_> {
         let server = self.scenario.server_at(chosen.ip()).expect("a server");
         let route = route(service, &service.backends[server]);
         let last_pass = process
+            .decisions
             .verdicts
             .checks()
             .own_result(service.key(), chosen)
             .and_then(|check| check.last_success_at);
-        if needs_every_choice(service) {
-            process.traffic.add_choices(route, 1);
+        let is_counted = self.planted != Some(Planted::ConnectionsNotCounted);
+        if is_counted && needs_every_choice(service) {
+            process.decisions.traffic.add_choices(route, 1);
         }
         let sender = backup.filter(|_| self.scenario.has_source_nat).unwrap_or(owner);
-        if let Some(process) = self.machines[sender].process.as_mut() {
-            process.traffic.add(route, Traffic { connections: 1, ..Traffic::default() });
+        if is_counted && let Some(process) = self.machines[sender].process.as_mut() {
+            process.decisions.traffic.add(route, Traffic { connections: 1, ..Traffic::default() });
         }
 
         let target = &self.truth.servers[server];
@@ -157,7 +159,7 @@ impl World<'_> {
 
     /// Returns the servers whose connections a member resets.
     pub(super) fn evicted_servers(&self, member: usize) -> Vec<usize> {
-        let failed = self.machines[member].process.iter().flat_map(|process| &process.failed);
+        let failed = self.machines[member].process.iter().flat_map(|process| &process.decisions.failed);
         failed
             .flat_map(|failed| &failed.evicted)
             .filter_map(|backend| self.scenario.server_at(backend.ip()))
@@ -167,7 +169,7 @@ impl World<'_> {
     /// Returns the members that may hold a connection, best first, as `member` sees them. Suspected members are skipped.
     fn holders(&self, member: usize, hash: u64) -> Vec<usize> {
         let Some(process) = &self.machines[member].process else { return Vec::new() };
-        let ranked = process.gossip.peers.view.ranked().map(|(peer, _)| peer);
+        let ranked = process.decisions.peers.view.ranked().map(|(peer, _)| peer);
         let mut holders: Vec<usize> =
             ranked.filter(|peer| peer.liveness == Liveness::Alive).map(|peer| index_of(peer.id)).collect();
         holders.sort_by_key(|holder| {

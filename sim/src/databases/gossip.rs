@@ -1,51 +1,30 @@
 //! Runs a member's membership and its directory of the other sites.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use phalanx_decisions::backends::{LostMember, PeerViews};
+use phalanx_decisions::backends::LostMember;
 use phalanx_flow::MemberId;
 use phalanx_membership::{
-    ClusterView, Config, Directory, DirectoryEvent, DownReason, Event, KeyRing, Membership, Metadata,
-    Transmit,
+    Config, Directory, DirectoryEvent, DownReason, Event, KeyRing, Membership, Metadata, Transmit,
 };
 use rand::RngExt as _;
 
 use super::World;
-use super::member::{Input, id_of, index_of};
-
-const GOSSIP_PORT: u16 = 7946;
+use super::member::Input;
+use crate::member::gossip::{self, Message, Pool, STARTS_APART};
+use crate::member::requests::Transport as _;
+use crate::member::{id_of, index_of};
 
 /// One process's knowledge of the other members.
 pub(super) struct Gossip {
     pub(super) membership: Membership,
     directory: Option<Directory>,
     pub(super) metadata: Metadata,
-    /// What the verdicts were last told.
-    pub(super) peers: PeerViews,
-    lost: BTreeMap<MemberId, LostMember>,
     view_revision: Option<u64>,
     /// When the next [`Input::Wake`] is due.
     pub(super) wakes_at: Option<Instant>,
-}
-
-/// A message between two members' gossip layers.
-pub(super) enum Message {
-    Datagram(SocketAddr, Vec<u8>),
-    /// A member's full state. `reply_to` is set in the first of the two messages of an exchange.
-    State {
-        pool: Pool,
-        state: Vec<u8>,
-        reply_to: Option<usize>,
-    },
-}
-
-#[derive(Clone, Copy)]
-pub(super) enum Pool {
-    Site,
-    Directory,
 }
 
 impl World<'_> {
@@ -61,9 +40,8 @@ impl World<'_> {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             ..Metadata::default()
         };
-        let address = |member: usize| SocketAddr::new(self.scenario.address(member), GOSSIP_PORT);
-        // Real boot numbers are timestamps, which the renewals of a session never catch up with.
-        let boot = machine.life << 20;
+        let address = |member: usize| SocketAddr::new(self.scenario.address(member), gossip::PORT);
+        let boot = machine.life * STARTS_APART;
         let config = Config {
             boot,
             session: boot,
@@ -77,35 +55,15 @@ impl World<'_> {
         let directory = (!remote_seeds.is_empty()).then(|| {
             Directory::new(&membership, remote_seeds, self.rng.random(), clock).expect("valid settings")
         });
-        Gossip {
-            membership,
-            directory,
-            metadata,
-            peers: PeerViews::default(),
-            lost: BTreeMap::new(),
-            view_revision: None,
-            wakes_at: None,
-        }
+        Gossip { membership, directory, metadata, view_revision: None, wakes_at: None }
     }
 
     pub(super) fn handle_gossip(&mut self, member: usize, message: Message) {
         let clock = self.clock();
         let Some(process) = self.machines[member].process.as_mut() else { return };
         let Gossip { membership, directory, .. } = &mut process.gossip;
-        match (message, directory) {
-            (Message::Datagram(from, bytes), Some(directory)) if Directory::is_recipient(&bytes) => {
-                directory.handle_datagram(clock, from, &bytes);
-            }
-            (Message::Datagram(from, bytes), _) => membership.handle_datagram(clock, from, &bytes),
-            (Message::State { pool, state, reply_to }, directory) => {
-                let own = match (pool, directory) {
-                    (Pool::Directory, Some(directory)) => directory.handle_push_pull(clock, &state),
-                    _ => membership.handle_push_pull(clock, &state),
-                };
-                if let (Some(peer), Ok(state)) = (reply_to, own) {
-                    self.send_gossip(member, peer, Message::State { pool, state, reply_to: None });
-                }
-            }
+        if let Some((peer, reply)) = message.deliver(clock, membership, directory.as_mut()) {
+            self.send_gossip(member, peer, reply);
         }
     }
 
@@ -179,17 +137,9 @@ impl World<'_> {
     }
 
     fn send_gossip(&mut self, from: usize, to: usize, message: Message) {
-        if let Some(delay) = self.delivery(from, to) {
+        if let Some(delay) = self.draw_delay(from, to) {
             self.send(delay, to, Input::Gossip(message));
         }
-    }
-
-    /// Draws the delay of a message between two members, or `None` if it is lost.
-    pub(super) fn delivery(&mut self, from: usize, to: usize) -> Option<Duration> {
-        if !self.truth.links_members(from, to) || self.rng.random_bool(self.truth.loss) {
-            return None;
-        }
-        Some(self.latency(from, to))
     }
 
     /// Tells the verdicts who the members are. `changes` has those that have appeared, or have gone for a reason.
@@ -208,18 +158,13 @@ impl World<'_> {
                 is_remote: self.truth.hosts[peer].site != self.truth.hosts[member].site,
             };
             let Some(process) = self.machines[member].process.as_mut() else { return };
-            if reason == Some(DownReason::Confirmed) {
-                process.gossip.lost.insert(id, lost);
-            } else {
-                process.gossip.lost.remove(&id);
-            }
+            process.decisions.set_lost(id, (reason == Some(DownReason::Confirmed)).then_some(lost));
         }
+        let clock = self.clock();
         let Some(process) = self.machines[member].process.as_mut() else { return };
-        let gossip = &mut process.gossip;
-        let view = Arc::new(gossip.membership.view().clone());
-        let cluster = ClusterView::new(&view, gossip.directory.as_ref().map_or(&[], Directory::remote));
-        gossip.peers = PeerViews { view, cluster: Arc::new(cluster), lost: gossip.lost.clone() };
-        let peers = gossip.peers.clone();
-        self.with_verdicts(member, |verdicts, context| verdicts.handle_peers(context, peers));
+        let view = Arc::new(process.gossip.membership.view().clone());
+        let remote = process.gossip.directory.as_ref().map_or(&[][..], Directory::remote);
+        process.decisions.handle_view(clock, view, remote);
+        self.after_verdicts(member);
     }
 }

@@ -1,31 +1,25 @@
 //! A member's machine and its daemon. This passes the inputs and outputs of the verdicts, as the control task does.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_config::keys::{ClusterKey, KeyFileError};
 use phalanx_config::{Config, Environment};
-use phalanx_control::overrides::{Cause, OverrideEvent, OverrideExchange, OverrideValue, Overrides};
-use phalanx_control::{ClientPackets, FailedBackends};
-use phalanx_decisions::backends::{Context, LONG_PAUSE, MemberServices, Output, Paths, Selection, Verdicts};
-use phalanx_decisions::member::fitness::{
-    Contact, Isolation, Judgement, Outage, OwnCondition, PeerServices, Queries, Silences, judge,
-};
-use phalanx_flow::MemberId;
-use phalanx_forwarder::Totals;
+use phalanx_control::ClientPackets;
+use phalanx_control::overrides::{Cause, OverrideExchange, OverrideValue, Overrides};
+use phalanx_decisions::backends::{Context, LONG_PAUSE, MemberServices, Output, Selection, Verdicts};
+use phalanx_decisions::member::fitness::{Contact, Isolation, Silences};
 use phalanx_services::{Configured, Effective};
 use rand::RngExt as _;
 
 use super::checks::Check;
-use super::gossip::{self, Gossip};
-use super::requests::{self, Request, Requests};
+use super::gossip::Gossip;
 use super::scenario::Scenario;
 use super::{Planted, World};
-
-/// The interval of the daemon's periodic work.
-const TICK: Duration = Duration::from_millis(250);
+use crate::member::requests::{self, Request, Transport as _};
+use crate::member::{Decisions, TURN, gossip};
 
 /// A member finds its router silent after this time.
 const ROUTER_SILENT_AFTER: Duration = Duration::from_secs(1);
@@ -45,30 +39,24 @@ pub(super) struct Machine {
 /// A running daemon.
 pub(super) struct Process {
     pub(super) gossip: Gossip,
-    pub(super) requests: Requests,
-    pub(super) verdicts: Verdicts,
-    pub(super) overrides: OverrideExchange,
+    /// For each connected peer, its process and when the connection last worked.
+    pub(super) connections: BTreeMap<usize, (u64, Duration)>,
+    pub(super) decisions: Decisions,
     pub(super) checks: Vec<Check>,
     pub(super) configured: Arc<Configured>,
-    pub(super) services: Arc<MemberServices>,
-    /// The selection that the packet path has, and its failed backends.
+    /// The selection that the packet path has.
     pub(super) selection: Selection,
-    pub(super) failed: Vec<FailedBackends>,
     /// The packet path drops new connections until the next selection is in force.
     pub(super) is_withheld: bool,
     is_rebuilding: bool,
     /// The host has just resumed from a pause, and is too busy to build tables quickly.
     is_busy: bool,
     is_outdated: bool,
-    pub(super) traffic: Totals,
     /// The packets that the forwarder has got from its link, and from programs on its own host.
     pub(super) link_packets: u64,
     pub(super) own_packets: u64,
     client_packets: ClientPackets,
     router_heard_at: Duration,
-    pub(super) fitness: Judgement,
-    pub(super) outage: Outage,
-    pub(super) queries: Queries,
 }
 
 pub(super) enum Input {
@@ -98,14 +86,6 @@ impl Environment for AnyHost {
     }
 }
 
-pub(super) const fn id_of(member: usize) -> MemberId {
-    MemberId(member as u32 + 1)
-}
-
-pub(super) const fn index_of(id: MemberId) -> usize {
-    id.0 as usize - 1
-}
-
 impl Machine {
     pub(super) fn new(scenario: &Scenario, member: usize, planted: Option<Planted>) -> Self {
         let text = scenario.file(member);
@@ -124,7 +104,7 @@ impl Machine {
     pub(super) fn active(&self) -> Option<&Process> {
         self.process
             .as_ref()
-            .filter(|process| self.runs() && process.gossip.peers.view.has_joined(self.file.member.id))
+            .filter(|process| self.runs() && process.decisions.peers.view.has_joined(self.file.member.id))
     }
 }
 
@@ -137,39 +117,34 @@ impl World<'_> {
         let configured = Arc::new(Configured::new(file, Arc::default(), Arc::default()));
         let mut overrides = OverrideExchange::new(clock, stored.clone());
         overrides.set_services(file.services.iter().map(|service| (service.key(), service.name.clone())));
-        let services = effective_services(clock, file, &configured, overrides.overrides());
-        let mut verdicts = Verdicts::new(file.member.id, file.member.address);
+        let mut decisions = Decisions::new(file.member.id, file.member.address, self.epoch, overrides);
+        decisions.services = effective_services(clock, file, &configured, stored);
         let mut checks = Vec::new();
-        for (key, mut subscribers) in verdicts.reload_checks(&services.served, true).checks {
+        for (key, mut subscribers) in
+            decisions.verdicts.reload_checks(&decisions.services.served, true).checks
+        {
             let server = self.scenario.server_at(key.backend.ip()).expect("a server");
             checks.push(Check::new(key, subscribers.remove(0), server));
         }
-        let first = Selection::first(clock, &services);
+        let first = Selection::first(clock, &decisions.services);
         self.machines[member].process = Some(Process {
             gossip,
-            requests: Requests::default(),
-            verdicts,
-            overrides,
+            connections: BTreeMap::new(),
+            decisions,
             checks,
             configured,
-            services,
             selection: first.clone(),
-            failed: Vec::new(),
             is_withheld: false,
             is_rebuilding: false,
             is_busy: false,
             is_outdated: false,
-            traffic: Totals::default(),
             link_packets: 0,
             own_packets: 0,
             client_packets: ClientPackets::default(),
             router_heard_at: self.now,
-            fitness: Judgement::default(),
-            outage: Outage::default(),
-            queries: Queries::default(),
         });
         self.handle_input(member, Input::Rebuilt(Box::new(first)));
-        let first_tick = TICK.mul_f64(self.rng.random());
+        let first_tick = TURN.mul_f64(self.rng.random());
         self.send(first_tick, member, Input::Tick);
         self.begin_checks(member);
     }
@@ -190,7 +165,9 @@ impl World<'_> {
                 process.gossip.wakes_at.take_if(|due| *due <= clock);
             }
             Input::Gossip(message) => self.handle_gossip(member, message),
-            Input::Request(message) => self.handle_message(member, message),
+            Input::Request(message) => {
+                self.handle_message(member, message);
+            }
             Input::Check { index, timer } => self.step_check(member, index, timer),
             Input::Rebuilt(selection) => self.put_in_force(member, *selection),
         }
@@ -204,32 +181,24 @@ impl World<'_> {
         member: usize,
         input: impl FnOnce(&mut Verdicts, &mut Context<'_>),
     ) {
-        let now = self.clock();
-        let wall_ms = self.now.as_millis() as u64;
-        let Some(process) = self.machines[member].process.as_mut() else { return };
-        let is_counted = self.planted != Some(Planted::ConnectionsNotCounted);
-        let traffic = || if is_counted { process.traffic.clone() } else { Totals::default() };
-        input(
-            &mut process.verdicts,
-            &mut Context { now, wall_ms, overrides: &mut process.overrides, traffic: &traffic },
-        );
-        let outputs: Vec<Output> = std::iter::from_fn(|| process.verdicts.poll_output()).collect();
-        process.is_outdated |= outputs.contains(&Output::Reselect);
-        for output in outputs {
+        let Some((own, clock)) = self.decisions(member) else { return };
+        own.with_verdicts(clock, input);
+        self.after_verdicts(member);
+    }
+
+    /// Carries out the outputs of a member's verdicts.
+    pub(super) fn after_verdicts(&mut self, member: usize) {
+        while let Some(process) = self.machines[member].process.as_mut()
+            && let Some(output) = process.decisions.verdicts.poll_output()
+        {
             match output {
-                Output::Reselect => {}
+                Output::Reselect => process.is_outdated = true,
                 Output::EndEvictions(next) => {
-                    let in_force =
-                        self.machines[member].process.iter_mut().flat_map(|process| &mut process.failed);
-                    for (failed, next) in in_force.zip(next) {
+                    for (failed, next) in process.decisions.failed.iter_mut().zip(next) {
                         failed.evicted.retain(|backend| next.evicted.contains(backend));
                     }
                 }
-                Output::Withhold(_) => {
-                    if let Some(process) = self.machines[member].process.as_mut() {
-                        process.is_withheld = self.planted != Some(Planted::WithheldLate);
-                    }
-                }
+                Output::Withhold(_) => process.is_withheld = self.planted != Some(Planted::WithheldLate),
                 Output::Changed(change) => {
                     let server = self.scenario.server_at(change.backend.ip()).expect("a server");
                     self.log(|| format!("m{} finds s{} {:?}", member + 1, server + 1, change.after));
@@ -256,13 +225,12 @@ impl World<'_> {
         }
     }
 
-    /// Judges a member by what it observes and what its `peers` report.
-    pub(super) fn judge_fitness(&mut self, member: usize, peers: &PeerServices) {
+    /// Judges a member by what it observes and what its peers have reported.
+    pub(super) fn judge_fitness(&mut self, member: usize) {
         let clock = self.clock();
         let address = self.scenario.address(member);
         let has_link = self.truth.hosts[member].has_link;
         let Some(process) = self.machines[member].process.as_mut() else { return };
-        let view = Arc::clone(&process.gossip.peers.view);
         let is_router_silent = self.now > process.router_heard_at + ROUTER_SILENT_AFTER;
         let has_carrier = has_link || !self.scenario.loses_carrier;
         let mut contact = Contact {
@@ -271,29 +239,23 @@ impl World<'_> {
             last_client_packet: process.client_packets.last(),
             ..Contact::default()
         };
-        let witnesses = process.verdicts.add_backend_contact(&mut contact, || BTreeSet::from([address]));
+        let own = &mut process.decisions;
+        let witnesses = own.verdicts.add_backend_contact(&mut contact, || BTreeSet::from([address]));
         // In half of the seeds the backends are behind the router.
         let has_backends_on_lan = self.scenario.seed.is_multiple_of(2) && !witnesses.is_empty();
         contact.hears_backends_lan = has_backends_on_lan && has_carrier && !is_router_silent;
-        process.outage = process.verdicts.outage(clock);
+        let mut outage = own.verdicts.outage(clock);
         if self.planted == Some(Planted::FirstPassDemotes) {
-            process.outage.failed_checks.clear();
+            outage.failed_checks.clear();
         }
-        let evidence = OwnCondition {
-            local: id_of(member),
-            view: &view,
-            wants_flows: true,
-            owns_at_entry: false,
-            outage: &process.outage,
-            contact,
-        };
-        let mut verdict = judge(clock, &evidence, peers, &process.fitness);
-        let query = process.queries.poll_query(clock, &evidence);
+        let before = own.fitness.clone();
+        let was_demoted = own.is_demoted();
+        let query = own.judge_fitness(clock, outage, contact, true);
+        let mut verdict = own.fitness.clone();
         let isolation = verdict.isolation;
-        let is_demoted = verdict.flows.better().is_some();
-        let before = std::mem::replace(&mut process.fitness, verdict.clone());
-        if is_demoted != before.flows.better().is_some() {
-            let weight = process.fitness.flows.weight(process.gossip.metadata.weight);
+        let is_demoted = own.is_demoted();
+        if is_demoted != was_demoted {
+            let weight = verdict.flows.weight(process.gossip.metadata.weight);
             let metadata = phalanx_membership::Metadata { weight, ..process.gossip.metadata.clone() };
             process.gossip.membership.update_metadata(clock, metadata).expect("valid metadata");
             self.observe_demotion(member, is_demoted);
@@ -308,55 +270,45 @@ impl World<'_> {
             self.with_verdicts(member, |verdicts, context| verdicts.handle_fitness(context, &before));
         }
         self.with_verdicts(member, |verdicts, context| verdicts.handle_fitness(context, &verdict));
-        if let Some((members, query)) = query {
-            self.ask(member, &members, &Request::Serves(query.services));
+        if let Some((peers, request)) = query {
+            self.ask(member, &peers, &request);
         }
     }
 
     fn tick(&mut self, member: usize) {
         let clock = self.clock();
-        self.send(TICK, member, Input::Tick);
+        self.send(TURN, member, Input::Tick);
         self.follow_connections(member);
         let Some(process) = self.machines[member].process.as_mut() else { return };
         if self.truth.reaches_router(member) {
             process.router_heard_at = self.now;
         }
-        let may_be_cut_off = process.misses_members() || process.gossip.peers.view.members.len() == 1;
+        let may_be_cut_off = process.misses_members() || process.decisions.peers.view.members.len() == 1;
         let reads_links = may_be_cut_off && self.planted != Some(Planted::OwnPacketsCount);
         let of_links = Some(process.link_packets).filter(|_| reads_links);
         process.client_packets.sample(clock, process.link_packets + process.own_packets, of_links);
-        process.overrides.handle_timeout(clock);
-        self.with_verdicts(member, |verdicts, context| verdicts.handle_timeout(context, Paths::default()));
-        self.judge_fitness(member, &PeerServices::default());
+        process.decisions.overrides.handle_timeout(clock);
+        process.decisions.handle_timeout(clock);
+        self.after_verdicts(member);
+        self.judge_fitness(member);
         self.reset_connections(member);
     }
 
     /// Stores and shares changed overrides, and begins a rebuild if the selection is outdated.
     pub(super) fn reconcile(&mut self, member: usize) {
         let clock = self.clock();
+        let has_new_overrides = self.share_overrides(member);
         let Machine { file, stored, process: Some(process), .. } = &mut self.machines[member] else { return };
-        let events: Vec<OverrideEvent> = std::iter::from_fn(|| process.overrides.poll_event()).collect();
-        let has_new_overrides = events.contains(&OverrideEvent::Changed);
         if has_new_overrides {
-            stored.clone_from(process.overrides.overrides());
-            process.services = effective_services(clock, file, &process.configured, stored);
+            stored.clone_from(process.decisions.overrides.overrides());
+            process.decisions.services = effective_services(clock, file, &process.configured, stored);
             process.is_outdated = true;
         }
-        let mut rebuild = None;
         if process.is_outdated && !process.is_rebuilding {
             process.is_outdated = false;
             process.is_rebuilding = true;
-            rebuild = Some(process.verdicts.select(clock, &process.services, false));
-        }
-        let is_slow = rebuild.is_some() && std::mem::take(&mut process.is_busy);
-        let peers = process.overrides.poll_peers();
-        if !peers.is_empty() {
-            let request = Request::Overrides(process.overrides.overrides().to_wire(clock));
-            for peer in peers {
-                self.ask(member, &[peer], &request);
-            }
-        }
-        if let Some(selection) = rebuild {
+            let selection = process.decisions.select(clock);
+            let is_slow = std::mem::take(&mut process.is_busy);
             let takes = Duration::from_millis(self.rng.random_range(if is_slow { 200..1000 } else { 2..60 }));
             self.send(takes, member, Input::Rebuilt(Box::new(selection)));
         }
@@ -369,16 +321,11 @@ impl World<'_> {
         let clock = self.clock();
         let Some(process) = self.machines[member].process.as_mut() else { return };
         process.is_withheld = false;
-        let services = Arc::clone(&process.services);
-        let mut failed = Vec::new();
-        self.with_verdicts(member, |verdicts, context| {
-            failed = verdicts.handle_in_force(context, &services, &selection).failed
-        });
-        let Some(process) = self.machines[member].process.as_mut() else { return };
+        process.decisions.handle_in_force(clock, &selection);
         process.gossip.membership.set_awaits_health_checks(clock, selection.awaits_first_results);
         process.is_rebuilding = false;
         process.selection = selection;
-        process.failed = failed;
+        self.after_verdicts(member);
         self.log_selection(member);
         if self.planted == Some(Planted::DrainsOnVoteAlone) {
             for server in self.evicted_servers(member) {
@@ -399,7 +346,7 @@ impl World<'_> {
         let usable: Vec<usize> =
             process.selection.usable.iter().flatten().map(|backend| number(&backend.id)).collect();
         let evicted: Vec<usize> =
-            process.failed.iter().flat_map(|failed| &failed.evicted).map(number).collect();
+            process.decisions.failed.iter().flat_map(|failed| &failed.evicted).map(number).collect();
         self.log(|| format!("m{} uses the servers {usable:?}, and resets {evicted:?}", member + 1));
     }
 }
@@ -407,7 +354,7 @@ impl World<'_> {
 impl Process {
     /// Returns true if a member of its site is suspected or lost.
     fn misses_members(&self) -> bool {
-        let peers = &self.gossip.peers;
+        let peers = &self.decisions.peers;
         peers.view.members.iter().any(|peer| peer.is_unresponsive())
             || peers.lost.values().any(|lost| !lost.is_remote)
     }

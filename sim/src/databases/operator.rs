@@ -63,8 +63,7 @@ impl World<'_> {
         let subject = Subject::Backend(service.key(), service.backends[server].key());
         let request =
             OverrideRequest { subject, value, author: author.to_owned(), lasts: None, deadline: None };
-        process.overrides.set(clock, self.now.as_millis() as u64, machine.file.member.id, vec![request]);
-        process.overrides.share();
+        process.decisions.set_overrides(clock, self.now.as_millis() as u64, vec![request]);
     }
 
     fn order(&self, server: usize, scope: Scope) -> Order {
@@ -90,22 +89,21 @@ impl World<'_> {
         let Some(process) = machine.process.as_mut() else { return };
         let prepared = prepare(&ActionContext {
             local: machine.file.member.id,
-            view: &process.gossip.peers.view,
-            cluster: Arc::clone(&process.gossip.peers.cluster),
+            view: &process.decisions.peers.view,
+            cluster: Arc::clone(&process.decisions.peers.cluster),
             has_local_sites: machine.file.has_local_sites(),
             site: &machine.file.member.site,
-            services: &process.services.of_all_sites,
+            services: &process.decisions.services.of_all_sites,
             configured_services: &process.configured.of_all_sites().services,
             configured_weight: machine.file.member.weight,
-            exchange: &process.overrides,
-            health: process.verdicts.health(),
+            exchange: &process.decisions.overrides,
+            health: process.decisions.verdicts.health(),
             unreachable_sites: Vec::new(),
             now,
         });
         match prepared {
             Ok((requests, done)) => {
-                process.overrides.set(now, self.now.as_millis() as u64, machine.file.member.id, requests);
-                process.overrides.share();
+                process.decisions.set_overrides(now, self.now.as_millis() as u64, requests);
                 self.log(|| format!("m{} replies: {}", member + 1, done.done));
                 self.reconcile(member);
             }

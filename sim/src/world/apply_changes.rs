@@ -212,9 +212,9 @@ impl World {
     pub(super) fn failed_check(&mut self, node: usize, backend: usize) {
         let clock = self.nodes[node].clock(self.epoch, self.now);
         let Some(process) = self.nodes[node].process.as_mut() else { return };
-        process.backends.record(clock, backend, CheckResult::Rejected, true);
+        process.checks.record(&mut process.decisions, clock, backend, CheckResult::Rejected, true);
         if self.settings.fault != Some(Fault::FailedCheckIgnored) {
-            process.backends.verdicts.share_undecided(clock, &mut process.control);
+            process.decisions.verdicts.share_undecided(clock, &mut process.control);
             self.after_control(node);
         }
         self.after_verdicts(node);

@@ -11,10 +11,12 @@ use phalanx_membership::{DownReason, Event as MemberEvent, Membership, View};
 use phalanx_replication::Ranking as _;
 use rand::RngExt as _;
 
-use super::backend_verdicts::Configuration;
+use super::backend_verdicts::member_services;
 use super::event::Event;
 use super::{World, node};
 use crate::faults::{self, Fault};
+use crate::member::gossip::{Message, Pool};
+use crate::member::id_of;
 use crate::schedule::Change;
 use crate::settings::Balancer;
 
@@ -110,25 +112,19 @@ impl World {
         self.with_membership(at, |membership, clock| membership.handle_timeout(clock));
     }
 
-    pub(super) fn datagram(&mut self, from: std::net::SocketAddr, at: usize, bytes: &[u8]) {
-        self.with_membership(at, |membership, clock| membership.handle_datagram(clock, from, bytes));
-    }
-
-    pub(super) fn push_pull(&mut self, from: usize, at: usize, bytes: &[u8]) {
-        let reply = self.with_membership(at, |membership, clock| membership.handle_push_pull(clock, bytes));
-        if let Some(Ok(bytes)) = reply
-            && self.linked(from, at)
-        {
-            let late = self.latency_between(at, from) * 3 + self.nodes[at].slow;
-            self.push_in(late, Event::PushPullBack { to: from, bytes });
+    pub(super) fn gossip(&mut self, at: usize, message: Message) {
+        let reply = self.with_membership(at, |membership, clock| message.deliver(clock, membership, None));
+        if let Some((peer, reply)) = reply.flatten() {
+            self.send_state(at, peer, reply);
         }
     }
 
-    pub(super) fn push_pull_back(&mut self, at: usize, bytes: &[u8]) {
-        // A malformed reply changes no state.
-        self.with_membership(at, |membership, clock| {
-            let _ = membership.handle_push_pull_reply(clock, bytes);
-        });
+    /// Sends one message of a push-pull exchange, which is lost only in a partition.
+    fn send_state(&mut self, from: usize, to: usize, message: Message) {
+        if self.linked(from, to) {
+            let late = self.latency_between(from, to) * 3 + self.nodes[from].slow;
+            self.push_in(late, Event::Gossip { to, message });
+        }
     }
 
     /// Updates a member's metadata. It runs once per second.
@@ -136,7 +132,7 @@ impl World {
         let entry = &mut self.nodes[at];
         let (weight, backends) = (entry.weight, node::list_digest(&self.settings, entry));
         let Some(process) = entry.process.as_mut().filter(|_| entry.life == life) else { return };
-        process.metadata.weight = process.coordination.verdict.flows.weight(weight);
+        process.metadata.weight = process.decisions.fitness.flows.weight(weight);
         process.metadata.backends = backends;
         process.metadata.unprotected = process.control.replicator().unprotected() as u64;
         let metadata = process.metadata.clone();
@@ -228,7 +224,8 @@ impl World {
             for _ in 0..if self.network.random_bool(self.settings.duplicates) { 2 } else { 1 } {
                 if self.delivers(at, to) {
                     let late = self.latency_between(at, to);
-                    self.push_in(late, Event::Datagram { from, to, bytes: transmit.payload.clone() });
+                    let message = Message::Datagram(from, transmit.payload.clone());
+                    self.push_in(late, Event::Gossip { to, message });
                 }
             }
         }
@@ -259,11 +256,10 @@ impl World {
         let name = at + 1;
         match event {
             MemberEvent::PushPull { with, .. } => {
-                let Some(to) = self.node_of(with).filter(|to| self.linked(at, *to)) else { return };
+                let Some(to) = self.node_of(with) else { return };
                 let Some(process) = &self.nodes[at].process else { return };
-                let bytes = process.membership.push_pull_request();
-                let late = self.latency_between(at, to) * 3 + self.nodes[at].slow;
-                self.push_in(late, Event::PushPull { from: at, to, bytes });
+                let state = process.membership.push_pull_request();
+                self.send_state(at, to, Message::State { pool: Pool::Site, state, reply_to: Some(at) });
             }
             MemberEvent::Left => {
                 self.log(|| format!("m{name} has left"));
@@ -326,12 +322,8 @@ impl World {
         let site = self.node_of(peer).map(|peer| self.nodes[peer].site.clone()).unwrap_or_default();
         let clock = self.nodes[at].clock(self.epoch, self.now);
         let Some(process) = self.nodes[at].process.as_mut() else { return };
-        if is_lost {
-            process.backends.lost.insert(peer, LostMember { site, is_remote: false });
-        } else {
-            process.backends.lost.remove(&peer);
-        }
-        process.backends.handle_view(clock, process.control.view());
+        process.decisions.set_lost(peer, is_lost.then_some(LostMember { site, is_remote: false }));
+        process.decisions.handle_view(clock, Arc::clone(process.control.view()), &[]);
     }
 
     fn view(&mut self, at: usize, view: Arc<View>) {
@@ -346,13 +338,9 @@ impl World {
         }
         let Some(process) = self.nodes[at].process.as_mut() else { return };
         process.control.handle_view(clock, Arc::clone(&view));
-        process.backends.handle_view(clock, &view);
-        let gone: Vec<usize> = process
-            .links
-            .keys()
-            .copied()
-            .filter(|peer| view.get(phalanx_flow::MemberId(*peer as u32 + 1)).is_none())
-            .collect();
+        process.decisions.handle_view(clock, Arc::clone(&view), &[]);
+        let gone: Vec<usize> =
+            process.links.keys().copied().filter(|peer| view.get(id_of(*peer)).is_none()).collect();
         let new: Vec<usize> = view
             .members
             .iter()
@@ -541,7 +529,7 @@ impl World {
         let clock = entry.clock(self.epoch, self.now);
         let outcome = entry.check_outcome(backend);
         if let Some(process) = entry.process.as_mut() {
-            process.backends.decide(clock, backend, outcome);
+            process.checks.decide(&mut process.decisions, clock, backend, outcome);
         }
     }
 
@@ -550,13 +538,15 @@ impl World {
         let entry = &mut self.nodes[at];
         let clock = entry.clock(self.epoch, self.now);
         let planned = has_new_list.then(|| node::services(&self.settings, entry));
-        let file = Configuration::of(&self.settings, entry);
+        let Some(process) = &entry.process else { return };
+        let configured =
+            member_services(&self.settings, entry, process.decisions.overrides.overrides(), clock);
         let outcomes: Vec<_> = (0..self.backends.len()).map(|backend| entry.check_outcome(backend)).collect();
         let Some(process) = entry.process.as_mut() else { return };
         if let Some(services) = planned {
             process.control.set_services(&services);
         }
-        process.backends.reload(clock, &self.settings, &file, |backend| outcomes[backend]);
+        process.checks.reload(&mut process.decisions, clock, configured, |backend| outcomes[backend]);
         self.select_backends(at);
         self.after_verdicts(at);
     }
@@ -565,7 +555,9 @@ impl World {
     pub(super) fn select_backends(&mut self, at: usize) {
         let clock = self.nodes[at].clock(self.epoch, self.now);
         let Some(process) = self.nodes[at].process.as_mut() else { return };
-        process.next_slow_start_step = process.backends.install(clock, &mut process.control);
+        let selection = process.decisions.select(clock);
+        process.decisions.handle_in_force(clock, &selection).install(clock, &mut process.control);
+        process.next_slow_start_step = selection.slow_start.poll_timeout();
         self.exchange_nat_replies(at);
         self.after_control(at);
     }

@@ -1,7 +1,6 @@
 //! The events in the simulator's queue.
 
 use std::cmp::Ordering;
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use phalanx_flow::Arrival;
@@ -10,6 +9,7 @@ use phalanx_forwarder::NatReply;
 use super::byte_streams::Numbers;
 use super::source_nat::{Segment, Source};
 use super::{catalog_driver, coordination};
+use crate::member::gossip;
 
 /// The kind of a client's packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,10 +106,9 @@ pub(crate) enum Event {
         node: usize,
         stall: u64,
     },
-    Datagram {
-        from: SocketAddr,
+    Gossip {
         to: usize,
-        bytes: Vec<u8>,
+        message: gossip::Message,
     },
     Echo {
         from: usize,
@@ -119,15 +118,6 @@ pub(crate) enum Event {
     EchoBack {
         to: usize,
         token: u64,
-    },
-    PushPull {
-        from: usize,
-        to: usize,
-        bytes: Vec<u8>,
-    },
-    PushPullBack {
-        to: usize,
-        bytes: Vec<u8>,
     },
     Dial {
         node: usize,
@@ -252,10 +242,8 @@ impl Event {
     /// Returns the bytes that the event carries between members.
     pub(crate) fn bytes(&self) -> &[u8] {
         match self {
-            Self::Datagram { bytes, .. }
-            | Self::PushPull { bytes, .. }
-            | Self::PushPullBack { bytes, .. }
-            | Self::Bytes { bytes, .. } => bytes,
+            Self::Gossip { message, .. } => message.bytes(),
+            Self::Bytes { bytes, .. } => bytes,
             _ => &[],
         }
     }
@@ -277,11 +265,9 @@ impl Event {
             | Self::NatList { node, .. }
             | Self::SegmentAtMember { node, .. }
             | Self::AtMember { node, .. } => Some(*node),
-            Self::Datagram { to, .. }
+            Self::Gossip { to, .. }
             | Self::Echo { to, .. }
             | Self::EchoBack { to, .. }
-            | Self::PushPull { to, .. }
-            | Self::PushPullBack { to, .. }
             | Self::Bytes { to, .. } => Some(*to),
             _ => None,
         }

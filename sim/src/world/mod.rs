@@ -8,7 +8,7 @@ mod catalog_driver;
 pub mod catalog_history;
 mod catalog_hosts;
 mod chaos;
-pub mod coordination;
+mod coordination;
 mod crash_counts;
 mod daemon_driver;
 pub mod event;
@@ -37,6 +37,7 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use crate::checks::{self, Checker, Findings};
+use crate::member::id_of;
 use crate::schedule::Schedule;
 use crate::settings::{Balancer, Settings, stream};
 pub use crash_counts::Crashes;
@@ -146,7 +147,7 @@ impl World {
             .collect();
         let cramped = settings.cramped.map(|flows| (rng.random_range(0..settings.members), flows));
         let make = |at: usize, rng: &mut StdRng| Node {
-            id: MemberId(at as u32 + 1),
+            id: id_of(at),
             address: node::address(at),
             process: None,
             forwarder: None,
@@ -402,11 +403,9 @@ impl World {
             Event::Second { node, life } => self.second(node, life),
             Event::EchoTurn { node, life } => self.echo_turn(node, life),
             Event::Resume { node, stall } => self.resume(node, stall),
-            Event::Datagram { from, to, bytes } => self.datagram(from, to, &bytes),
+            Event::Gossip { to, message } => self.gossip(to, message),
             Event::Echo { from, to, token } => self.echo(from, to, token),
             Event::EchoBack { to, token } => self.echo_back(to, token),
-            Event::PushPull { from, to, bytes } => self.push_pull(from, to, &bytes),
-            Event::PushPullBack { to, bytes } => self.push_pull_back(to, &bytes),
             Event::Dial { node, peer } => self.dial(node, peer),
             Event::Up { node, peer, link } => self.link_up(node, peer, link),
             Event::Lost { node, peer, link } => self.link_lost(node, peer, link),

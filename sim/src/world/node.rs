@@ -7,7 +7,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use phalanx_control::leave_sequence::LeaveSequence;
 use phalanx_control::nat_reply_exchange::NatReplyExchange;
+use phalanx_control::overrides::OverrideExchange;
 use phalanx_control::planner::REMAPPED;
 use phalanx_control::{
     Control, Planner, PlannerSettings, SavedHolds, Service, Settings as ControlSettings, SharedTables,
@@ -19,11 +21,12 @@ use phalanx_forwarder::{Handoff, ServiceSettings};
 use phalanx_membership::{Config, Digest, Echoes, KeyRing, Membership, Metadata, SharedSettings, View};
 use phalanx_replication::{Policy, Replicator};
 
-use super::backend_verdicts::{BackendVerdicts, Configuration};
+use super::backend_verdicts::{BackendChecks, member_services};
 use super::catalog_driver;
-use super::coordination::Coordination;
 use super::event::Event;
 use crate::forwarder::SimForwarder;
+use crate::member::Decisions;
+use crate::member::gossip::{self, STARTS_APART};
 use crate::settings::Settings;
 use crate::surroundings::Checks;
 
@@ -56,10 +59,6 @@ const SEEDS: usize = 16;
 /// Wall-clock time when virtual time starts.
 pub(super) const WALL_MS: u64 = 1_800_000_000_000;
 
-/// The gap between the boot and session numbers of consecutive starts. Real ones are microsecond timestamps, so session
-/// renewals never catch up with the next start.
-const STARTS_APART: u64 = 1 << 20;
-
 /// The state of a daemon, which is lost when it exits.
 pub struct Process {
     /// The membership state machine.
@@ -79,12 +78,11 @@ pub struct Process {
     pub(super) view_due: bool,
     pub(super) metadata: Metadata,
     pub(super) catalog: Option<catalog_driver::Driver>,
-    /// What the member decides together with its peers.
-    pub coordination: Coordination,
+    pub(crate) decisions: Decisions,
+    pub(super) leave: LeaveSequence,
     pub(super) observer: super::observation::Observer,
     pub(super) nat_exchange: NatReplyExchange,
-    /// Its verdicts on the backends.
-    pub backends: BackendVerdicts,
+    pub(super) checks: BackendChecks,
     /// When a slow start gives a backend its next weight.
     pub(super) next_slow_start_step: Option<Instant>,
 }
@@ -153,13 +151,13 @@ impl Node {
     /// Returns the dead backends to which the member must send no SYN. Without its daemon it has an old plan, and
     /// without a usable backend it fails open.
     pub fn avoided_backends(&self) -> BTreeSet<usize> {
-        let process = self.process.as_ref().filter(|process| self.runs() && !process.backends.fails_open());
-        process.map(|process| &process.backends.unhealthy() & &self.noticed_dead).unwrap_or_default()
+        let process = self.process.as_ref().filter(|process| self.runs() && !process.fails_open());
+        process.map(|process| &process.unhealthy_backends() & &self.noticed_dead).unwrap_or_default()
     }
 
     /// Returns true if this member's daemon finds the backend unhealthy.
     pub fn finds_unhealthy(&self, backend: usize) -> bool {
-        self.process.as_ref().is_some_and(|process| process.backends.unhealthy().contains(&backend))
+        self.process.as_ref().is_some_and(|process| process.unhealthy_backends().contains(&backend))
     }
 
     /// Returns what this member's check of a backend gets.
@@ -222,7 +220,7 @@ impl Node {
 /// Returns the gossip address of `node`.
 pub(super) fn address(node: usize) -> SocketAddr {
     let [_, a, b, c] = (node as u32 + 1).to_be_bytes();
-    SocketAddr::from(([10, a, b, c], 7946))
+    SocketAddr::from(([10, a, b, c], gossip::PORT))
 }
 
 /// Returns the node with this gossip address.
@@ -399,15 +397,17 @@ pub(super) fn start(
         // The daemon stores the reply table in its checkpoint.
         planner.retain_nat_replies(forwarder.plan().plan.nat_replies.iter().copied());
     }
-    let mut backends = BackendVerdicts::new(node);
-    backends
-        .reload(clock, settings, &Configuration::of(settings, node), |backend| node.check_outcome(backend));
-    let (selection, failed) = backends.select(clock);
+    let mut decisions = Decisions::new(node.id, node.address.ip(), epoch, OverrideExchange::default());
+    let mut checks = BackendChecks::default();
+    let configured = member_services(settings, node, decisions.overrides.overrides(), clock);
+    checks.reload(&mut decisions, clock, configured, |backend| node.check_outcome(backend));
+    let selection = decisions.select(clock);
+    decisions.handle_in_force(clock, &selection);
     for (service, usable) in selection.usable.iter().enumerate() {
         planner.set_usable(service, usable, clock);
     }
     planner.set_usable_by_site(&selection.by_site, clock);
-    for (service, failed) in failed.iter().enumerate() {
+    for (service, failed) in decisions.failed.iter().enumerate() {
         planner.set_failed(service, failed, clock);
     }
     planner.expire(clock + REMAPPED);
@@ -496,7 +496,7 @@ pub(super) fn start(
         membership,
         control,
         last_view: Arc::default(),
-        backends,
+        checks,
         next_slow_start_step: None,
         slots: BTreeMap::new(),
         echoes: Echoes::new(node.id, settings.timing.probe_period, clock),
@@ -507,7 +507,8 @@ pub(super) fn start(
         view_due: false,
         metadata,
         catalog: None,
-        coordination: Coordination::default(),
+        decisions,
+        leave: LeaveSequence::default(),
         observer: super::observation::Observer::new(clock),
         nat_exchange: NatReplyExchange::default(),
     })

@@ -112,7 +112,7 @@ impl World {
                 process.observer.awaited_checks.insert(backend);
             }
             if outcome != CheckResult::Silent || timed_out.contains(&backend) {
-                process.backends.record(clock, backend, outcome, false);
+                process.checks.record(&mut process.decisions, clock, backend, outcome, false);
             }
         }
     }
@@ -196,7 +196,7 @@ impl World {
                 && test.discovery == RouterState::Answering
                 && (is_plugged || !loses_carrier),
         };
-        process.backends.verdicts.add_backend_contact(&mut contact, BTreeSet::new);
+        process.decisions.verdicts.add_backend_contact(&mut contact, BTreeSet::new);
         Some(contact)
     }
 }

@@ -10,9 +10,7 @@ use rand::RngExt as _;
 use super::World;
 use super::event::Event;
 use crate::faults;
-
-/// The daemon's idle timeout for a connection.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(6);
+use crate::member::{IDLE_TIMEOUT, id_of};
 
 /// The range of delays before a lost connection is redialled, as in the daemon.
 const REDIAL_DELAY: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
@@ -41,7 +39,7 @@ fn pair(a: usize, b: usize) -> (usize, usize) {
 impl World {
     /// Tries to connect node `at` to a peer in its view.
     pub(super) fn dial(&mut self, at: usize, peer: usize) {
-        let peer_id = MemberId(peer as u32 + 1);
+        let peer_id = id_of(peer);
         let Some(process) = self.nodes[at].process.as_mut() else { return };
         process.dialling.remove(&peer);
         if process.links.contains_key(&peer) || process.last_view.get(peer_id).is_none() {
@@ -97,11 +95,8 @@ impl World {
         }
         let Some(process) = self.nodes[at].process.as_mut() else { return };
         process.links.insert(peer, link);
-        process.control.handle_connected(clock, MemberId(peer as u32 + 1));
-        process.backends.overrides.handle_connected(MemberId(peer as u32 + 1));
-        process
-            .backends
-            .with(clock, |verdicts, context| verdicts.handle_connected(context, MemberId(peer as u32 + 1)));
+        process.control.handle_connected(clock, id_of(peer));
+        process.decisions.handle_connected(clock, id_of(peer));
         self.after_control(at);
     }
 
@@ -112,9 +107,8 @@ impl World {
             return;
         }
         process.links.remove(&peer);
-        process.control.handle_disconnected(clock, MemberId(peer as u32 + 1));
-        process.backends.overrides.handle_disconnected(MemberId(peer as u32 + 1));
-        process.backends.verdicts.handle_disconnected(MemberId(peer as u32 + 1));
+        process.control.handle_disconnected(clock, id_of(peer));
+        process.decisions.handle_disconnected(id_of(peer));
         self.after_control(at);
         self.redial(at, peer);
     }
@@ -224,7 +218,7 @@ impl World {
 
     fn take_bytes(&mut self, link: u64, from: usize, to: usize, bytes: &[u8]) {
         let clock = self.nodes[to].clock(self.epoch, self.now);
-        let peer = MemberId(from as u32 + 1);
+        let peer = id_of(from);
         let Some(process) = self.nodes[to].process.as_mut() else { return };
         if process.links.get(&from) != Some(&link) {
             return;

@@ -72,7 +72,11 @@ impl Planted {
             Self::FailsOpen => with_setting("all_down = \"use\""),
             Self::AllSparesUsed => with_setting("spares = \"all\""),
             Self::ConnectionsKept => with_setting("on_move = \"keep\""),
-            Self::ShortTimeout => text.replace("port = 8008", "port = 8008\ntimeout = \"1s\""),
+            Self::ShortTimeout => {
+                // The scenario may have timeouts of its own.
+                let others: Vec<&str> = text.lines().filter(|line| !line.contains("timeout = ")).collect();
+                others.join("\n").replace("port = 8008", "port = 8008\ntimeout = \"1s\"")
+            }
             Self::DrainsNotLifted => text.replace("\"stay\"", "\"manual\""),
             Self::WritesMoveBack => text.replace("\"stay\"", "\"auto\""),
             _ => text.to_owned(),

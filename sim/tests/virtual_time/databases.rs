@@ -260,6 +260,16 @@ fn every_planted_fault_is_caught() {
 }
 
 #[test]
+fn planted_timeout_replaces_the_scenarios_own() {
+    let scenario = Scenario { timers: Timers { timeout: secs(10.0), ..Timers::DEFAULT }, ..busy_primary() };
+    let harms = |planted| {
+        runs(&scenario, planted).any(|report| report.violations.iter().any(|one| one.checker == "unharmed"))
+    };
+    assert!(!harms(None));
+    assert!(harms(Some(Planted::ShortTimeout)));
+}
+
+#[test]
 fn paused_member_sends_no_client_to_the_old_primary() {
     passing(&switchover_during_a_pause());
 }

@@ -5,12 +5,16 @@
 //! layout change requires a new [`VERSION`], because the loader adopts pinned maps only if their version matches.
 
 // The paths are explicit because the XDP program includes this file through `#[path]`.
+#[path = "abi/backend_stats.rs"]
+pub mod backend_stats;
 #[path = "abi/counters.rs"]
 mod counters;
 #[path = "abi/firewall.rs"]
 mod firewall;
 #[path = "abi/flows.rs"]
 mod flows;
+#[path = "abi/half_open_set.rs"]
+pub mod half_open_set;
 #[path = "abi/nat.rs"]
 mod nat;
 #[path = "abi/prefixes.rs"]
@@ -21,6 +25,8 @@ mod programs;
 mod punted_packets;
 #[path = "abi/slots.rs"]
 mod slots;
+#[path = "abi/tuple_filter.rs"]
+pub mod tuple_filter;
 
 pub use counters::*;
 pub use firewall::*;

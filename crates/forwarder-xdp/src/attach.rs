@@ -4,7 +4,15 @@
 //! interface with the old name and no program, so attachments are tracked by name. An operator may also detach the
 //! program or remove its pin.
 
+pub(crate) mod attached_program;
+pub(crate) mod bpf_link;
+pub(crate) mod bypass;
+pub(crate) mod egresses;
+pub(crate) mod interfaces;
 mod order;
+pub(crate) mod pass_all_program;
+pub(crate) mod receive_offloads;
+pub(crate) mod tc_filter;
 
 use std::collections::HashMap;
 use std::io;
@@ -14,11 +22,13 @@ use std::path::{Path, PathBuf};
 use phalanx_forwarder::{FaultCause, InterfaceFault};
 use phalanx_linux::{Link as Interface, Netdev, Netlink, has_checksum_offload};
 
-use crate::bpf_link::Link;
-use crate::egresses::Egresses;
-use crate::programs::Programs;
-use crate::tc_filter::Filters;
-use crate::{Config, Hook, StartError, attached_program, pins, receive_offloads};
+use crate::attach::bpf_link::Link;
+use crate::attach::egresses::Egresses;
+use crate::attach::tc_filter::Filters;
+use crate::attach::{attached_program, receive_offloads};
+use crate::load::pins;
+use crate::load::programs::Programs;
+use crate::{Config, Hook, StartError};
 
 /// The attachments of all interfaces, in configuration order.
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 use std::io;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 
-use crate::map_syscalls::bpf;
+use crate::maps::syscalls::bpf;
 
 /// `BPF_PROG_TEST_RUN`.
 const TEST_RUN: libc::c_int = 10;

@@ -16,10 +16,11 @@ use phalanx_forwarder::{
     NextHops, Plan, SendError, SlowInterface, Totals, WakeOn, rewrite,
 };
 
-use crate::event_ring::kind_of;
-use crate::map_syscalls::Map;
+use crate::maps::plan::nat_replies;
+use crate::maps::syscalls::Map;
 use crate::maps::{Kind, now_ms};
-use crate::{Hook, XdpForwarder, abi, check_limits, lock, nat_replies, read};
+use crate::slow_path::event_ring::kind_of;
+use crate::{Hook, XdpForwarder, abi, check_limits, lock, read};
 
 impl XdpForwarder {
     /// Queries on which interfaces the program can transmit. Returns true if the answer has changed.

@@ -1,4 +1,4 @@
-//! The kernel forwarder: the whole packet decision runs in a BPF program, for IPv4 and IPv6. Its [`Hook`] is XDP or tc.
+//! The tc and XDP forwarders: the whole packet decision runs in a BPF program at either [`Hook`], for IPv4 and IPv6.
 //!
 //! ```text
 //!  daemon ── install, next hops ──► Writer ──► maps: two plans, one of them active ───┐
@@ -9,67 +9,26 @@
 //! The flow table is a BPF map. With a pin directory the maps and programs outlive the process, and a restarted daemon
 //! adopts them.
 //!
+//! | module | purpose |
+//! |---|---|
+//! | [`abi`] | The layouts that the BPF program and this crate both compile. |
+//! | `load` | Loads the object, and pins or adopts its maps and programs. |
+//! | `attach` | Attaches the programs to interfaces. |
+//! | `maps` | Reads and writes the maps, including the forwarding plan and the flow tables. |
+//! | `slow_path` | Handles punted packets and events. |
+//! | `forward` | Implements the `Forwarder` trait with these parts. |
+//!
 //! Invariant: `crates/flow` makes every decision, in the kernel too. This crate only maintains the tables that the
 //! program reads.
 
 pub mod abi;
-mod apply;
-mod array_mapping;
 mod attach;
-mod attached_program;
-pub mod backend_stats;
-mod bpf_link;
 mod bpf_prog_test_run;
-mod bypass;
-mod checkpoint;
-mod client_routes;
-mod egresses;
 mod error;
-mod event_ring;
-mod expiry_scan;
-mod failed_backends;
-mod fd_limit;
-mod firewall;
-mod flow_operations;
-mod flow_tables;
 mod forward;
-mod grace_period;
-pub mod half_open_set;
-mod half_open_table;
-mod interfaces;
-mod kernel_features;
-mod load_error;
-mod map_syscalls;
+mod load;
 mod maps;
-mod mirror;
-mod nat_replies;
-pub mod object;
-mod pass_all_program;
-mod peer_macs;
-mod pick_lists;
-mod pins;
-mod port_ranges;
-mod prefixes;
-mod previous_layout;
-mod programs;
-mod punted_packets;
-mod receive_offloads;
-mod reinject;
-mod room;
-mod running;
-mod sender;
-mod slot_preparation;
-mod slot_table;
-mod slot_table_swap;
-mod snapshot;
-mod source_filter;
-mod source_index;
-mod tc_filter;
-mod traffic_stats;
-mod tuple_filter;
-pub mod tuple_filter_layout;
-mod wake_ups;
-mod writer;
+mod slow_path;
 
 use std::io;
 use std::net::{IpAddr, Shutdown};
@@ -81,34 +40,40 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::thread::JoinHandle;
 
 use abi::drops;
-pub use attached_program::program_id as attached_program;
+pub use attach::attached_program::program_id as attached_program;
+use attach::bypass::BypassWatch;
+use attach::egresses::Egresses;
+use attach::interfaces::Interfaces;
+pub use attach::pass_all_program::attach_pass;
+pub use attach::tc_filter::remove_filters;
 use bpf_prog_test_run::run;
-use bypass::BypassWatch;
-use client_routes::ClientRoutes;
-use egresses::Egresses;
 pub use error::StartError;
-use event_ring::Events;
-use expiry_scan::Scan;
-use firewall::FirewallMaps;
-use flow_tables::AnyFlows;
-use interfaces::Interfaces;
+pub use load::object;
+pub use load::pins::{detach, mount_bpf_file_system, pinned_entries, usual_pin_directory};
+pub use load::programs::Hook;
+use load::slot_table_swap::StageLoader;
+use load::{checkpoint, fd_limit, pins, running};
+use maps::firewall::FirewallMaps;
+use maps::flows::expiry_scan::Scan;
+use maps::flows::tables::AnyFlows;
+use maps::flows::tuple_filter::FilterBuilder;
+use maps::flows::{room, source_index};
+use maps::peer_macs::PeerMacs;
+use maps::plan::client_routes::ClientRoutes;
+use maps::plan::slot_table;
+use maps::plan::slot_table::SlotTable;
+use maps::plan::writer::{HostState, Names, Writer};
+use maps::traffic_stats;
 use maps::{Kind, Maps, now_ms};
-pub use pass_all_program::attach_pass;
-use peer_macs::PeerMacs;
 use phalanx_flow::decide::DropReason;
 use phalanx_flow::{BackendId, FlowEntry, FlowKey};
 use phalanx_forwarder::engine::{CompiledPlan, Engine, TableLimits};
 use phalanx_forwarder::{Drop as Reason, InstallError, NextHops, Plan};
 use phalanx_linux::{FrameSender, RoutedSender, tunnel_socket};
-pub use pins::{detach, mount_bpf_file_system, pinned_entries, usual_pin_directory};
-pub use programs::Hook;
-use reinject::Reinjector;
-use sender::Sender;
-use slot_table::SlotTable;
-use slot_table_swap::StageLoader;
-pub use tc_filter::remove_filters;
-use tuple_filter::FilterBuilder;
-use writer::{HostState, Names, Writer};
+use slow_path::event_ring::Events;
+use slow_path::punted_packets;
+use slow_path::reinject::Reinjector;
+use slow_path::sender::Sender;
 
 const _: () = assert!(
     drops::MALFORMED == Reason::Malformed as usize

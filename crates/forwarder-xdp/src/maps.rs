@@ -1,5 +1,16 @@
 //! Typed handles for the program's maps.
 
+pub(crate) mod array_mapping;
+pub(crate) mod firewall;
+pub(crate) mod flows;
+pub(crate) mod grace_period;
+pub(crate) mod mirror;
+pub(crate) mod peer_macs;
+pub(crate) mod plan;
+pub(crate) mod prefixes;
+pub(crate) mod syscalls;
+pub(crate) mod traffic_stats;
+
 use std::io;
 use std::sync::{Arc, Mutex};
 
@@ -15,13 +26,13 @@ use crate::abi::{
     HeaderExtension, Hop, Key4, Member, MemberKey, NamedKey, Picks, Ports, Prefix, ReplySource, ServiceKey,
     ServiceValue, SynCopy, change, written,
 };
-use crate::apply::Apply;
-use crate::flow_tables::{AnyFlows, Flows, Writes};
-use crate::half_open_table::HalfOpen;
-use crate::map_syscalls::{Map, Plain, data};
-use crate::traffic_stats::TrafficStats;
-use crate::tuple_filter::TupleFilter;
-use crate::wake_ups::WakeUps;
+use crate::maps::flows::apply::Apply;
+use crate::maps::flows::half_open_table::HalfOpen;
+use crate::maps::flows::tables::{AnyFlows, Flows, Writes};
+use crate::maps::flows::tuple_filter::TupleFilter;
+use crate::maps::syscalls::{Map, Plain, data};
+use crate::maps::traffic_stats::TrafficStats;
+use crate::slow_path::wake_ups::WakeUps;
 
 /// The map in [`PINNED_MAPS`] that can be recreated without discarding the others.
 pub(crate) const CACHE: &str = "CACHE";

@@ -67,7 +67,7 @@ fn digest_covers_program_sources_but_not_tests() {
         "flow/src/packet/parse.rs",
         "forwarder-xdp/src/abi.rs",
         "forwarder-xdp/src/abi/punted_packets.rs",
-        "forwarder-xdp/src/backend_stats.rs",
+        "forwarder-xdp/src/abi/backend_stats.rs",
         "forwarder-xdp/ebpf/src/stages/entry_point.rs",
         "forwarder-xdp/ebpf/Cargo.lock",
     ] {

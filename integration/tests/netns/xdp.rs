@@ -31,7 +31,7 @@ const CLIENTS_MAC: [u8; 6] = [2, 0, 0, 0, 0, 3];
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for unexpected frames.
 const QUIET: Duration = Duration::from_millis(30);
-/// A packet waits at most a second for its next hop (`crates/forwarder-xdp/src/punted_packets.rs`).
+/// A packet waits at most a second for its next hop (`crates/forwarder-xdp/src/slow_path/punted_packets.rs`).
 const PUNT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Leaves room for the hand-off headers.
 const MTU: u32 = 2_000;

@@ -8,10 +8,10 @@ use core::arch::asm;
 
 use phalanx_flow::{FlowEntry, FlowKey, FlowSeed, FlowState, flow_hash};
 
+use crate::abi::half_open_set::{Candidates, HalfOpenFlow, HalfOpenSet, Order, SET_FLOWS, set_of, tag_of};
 use crate::abi::{CpuCounters, Header, written};
 use crate::flow_keys::in_map;
 use crate::flow_tables::count_written;
-use crate::half_open_set::{Candidates, HalfOpenFlow, HalfOpenSet, Order, SET_FLOWS, set_of, tag_of};
 use crate::maps::HALF_OPEN;
 use crate::stages::below;
 

@@ -19,15 +19,11 @@
 #[path = "../../src/abi.rs"]
 #[expect(dead_code, reason = "only the loader uses some items")]
 mod abi;
-#[path = "../../src/backend_stats.rs"]
-mod backend_stats;
 mod decision_tables;
 mod entry_lookup;
 mod flow_keys;
 mod flow_tables;
 mod flow_updates;
-#[path = "../../src/half_open_set.rs"]
-mod half_open_set;
 mod half_open_table;
 mod hook;
 mod lookup_results;
@@ -40,8 +36,6 @@ mod source_index;
 mod stages;
 mod syn_flood_guard;
 mod tuple_filter;
-#[path = "../../src/tuple_filter_layout.rs"]
-mod tuple_filter_layout;
 
 #[cfg(not(test))]
 #[panic_handler]

@@ -10,6 +10,8 @@ use phalanx_flow::source_nat::{Claim, SYN_COPIES, SourceKey, SourcePool};
 use phalanx_flow::syn_flood::SynMeter;
 use phalanx_flow::{FlowEntry, FlowKey, Row};
 
+use crate::abi::backend_stats::{BackendStats, MAX_PAIRS, Pair, RowStarts};
+use crate::abi::half_open_set::HalfOpenSet;
 use crate::abi::{
     AnswersKey, BACKEND_KEYS, Backend, BackendName, ClientRoute, CpuCounters, CpuSyns, ECMP_ENTRIES, FRONT,
     FRONT_REPLY_ENTRIES, FailedKey, FirewallAnswers, FrontReply, FrontService, Header, HeaderExtension, Hop,
@@ -17,9 +19,7 @@ use crate::abi::{
     MAX_PREFIXES, MAX_REMOTE_VIPS, Member, MemberKey, NamedKey, PAGE_WORDS, PLANS, Picks, Ports, ROW_BLOCKS,
     ROWS, ReplySource, SERVICE_KEYS, ServiceKey, ServiceValue, SynCopy, Written, stage,
 };
-use crate::backend_stats::{BackendStats, MAX_PAIRS, Pair, RowStarts};
 use crate::flow_keys::store_words;
-use crate::half_open_set::HalfOpenSet;
 use crate::lookup_results::Lookups;
 use crate::prefix_tries::Trie;
 use crate::route_cache;
@@ -181,7 +181,7 @@ pub(crate) static CPU_SYNS: PerCpuArray<CpuSyns> = PerCpuArray::with_max_entries
 /// The per-CPU number of writes to each flow table. Not pinned.
 #[map]
 pub(crate) static WRITTEN: PerCpuArray<Written> = PerCpuArray::with_max_entries(1, 0);
-/// The per-CPU traffic counters by service and backend, and in `STARTS` each service's row: see [`crate::backend_stats`].
+/// The per-CPU traffic counters by service and backend, and in `STARTS` each service's row: see [`crate::abi::backend_stats`].
 /// Neither is pinned.
 #[map]
 pub(crate) static TALLIES: PerCpuArray<BackendStats> = PerCpuArray::with_max_entries(1, 0);

@@ -22,8 +22,8 @@ use phalanx_flow::decide::Outcome;
 use phalanx_flow::microflow_cache::{LineWords, WORDS_PER_LINE, line_of};
 use phalanx_flow::packet::Packet;
 
+use crate::abi::backend_stats::{BackendStats, NO_ROW, Pair, bucket_of};
 use crate::abi::{CpuCounters, DROP_REASONS, Header, OUTCOME_COUNTERS};
-use crate::backend_stats::{BackendStats, NO_ROW, Pair, bucket_of};
 use crate::flow_tables::NO_EXIST;
 use crate::hook::Hook;
 use crate::maps::{COUNTERS, HEADERS, INDEX, PAIRS, STARTS, TALLIES, WORK, Work};

@@ -1,12 +1,12 @@
-//! The kernel side of the tuple filter ([`crate::tuple_filter_layout`]), which the daemon turns on during a SYN flood.
+//! The kernel side of the tuple filter ([`crate::abi::tuple_filter`]), which the daemon turns on during a SYN flood.
 
 use core::arch::asm;
 
 use phalanx_flow::FlowKey;
 
+use crate::abi::tuple_filter::{SIZE_FOR_READERS, SIZE_FOR_WRITERS, position_of};
 use crate::flow_keys::in_map;
 use crate::maps::FILTER;
-use crate::tuple_filter_layout::{SIZE_FOR_READERS, SIZE_FOR_WRITERS, position_of};
 
 /// Returns true if the main flow tables and the flow cache certainly lack the flow whose key is `words`.
 #[inline(always)]

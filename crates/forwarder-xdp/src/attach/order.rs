@@ -3,7 +3,7 @@
 use phalanx_linux::Tcx;
 
 use super::{Attachment, Attachments, Holder};
-use crate::programs::Programs;
+use crate::load::programs::Programs;
 use crate::{Hook, StartError};
 
 impl Attachments {

@@ -5,23 +5,26 @@
 //!            └─ packets that need no answer ──────────────────────────────────┘
 //! ```
 
-use aya_ebpf::bindings::{TC_ACT_STOLEN};
-use aya_ebpf::macros::{classifier};
-use aya_ebpf::programs::{TcContext};
+use aya_ebpf::bindings::TC_ACT_STOLEN;
+use aya_ebpf::macros::classifier;
+use aya_ebpf::programs::TcContext;
 use phalanx_flow::key::{TCP, UDP};
 use phalanx_flow::packet::{Fragment, Frame as _, Packet, PacketKind, Reader as _};
 use phalanx_flow::{FlowSeed, flow_hash};
 
-use super::entry_point::{start_work};
+use super::entry_point::start_work;
 use super::{counters, header, tail_call, work};
-use crate::abi::{ASKS_FIREWALL, CpuCounters, FIREWALL_ADMITTED, FIREWALL_ASKED, FirewallAnswers, Header, INJECTED_KIND, LOOPBACK, MARK_KIND_AND_MEMBER, MARK_WITHOUT_DF, ServiceValue, answers_word, stage};
-use crate::decision_tables::{coarse_ms};
+use crate::abi::{
+    ASKS_FIREWALL, CpuCounters, FIREWALL_ADMITTED, FIREWALL_ASKED, FirewallAnswers, Header, INJECTED_KIND,
+    LOOPBACK, MARK_KIND_AND_MEMBER, MARK_WITHOUT_DF, ServiceValue, answers_word, stage,
+};
+use crate::decision_tables::coarse_ms;
 use crate::flow_keys::{in_map, of_words, opaque, words};
-use crate::flow_tables::{NO_EXIST};
-use crate::hook::{Hook};
+use crate::flow_tables::NO_EXIST;
+use crate::hook::Hook;
 use crate::maps::{ACTIVE, ADMITTED_MARK, ANSWERS, HOST_ADDRESSES, PERMITS};
-use crate::packet_access::{ETHERNET};
-use crate::{services};
+use crate::packet_access::ETHERNET;
+use crate::services;
 
 /// How long the firewall's answer holds for a UDP flow.
 const PERMIT_MS: u32 = 1_000;

@@ -20,11 +20,11 @@ use super::reply::report_neighbour;
 use super::send::{FORWARDING_OFF, NOT_FORWARDED, fib_lookup, is_translatable};
 use super::write_flow_record::store_fragment_ports;
 use super::{count, counters, drop, header, stats, tail_call, work};
+use crate::abi::backend_stats::REPLIES;
 use crate::abi::{
     BY_DAEMON, BY_KERNEL, CpuCounters, FRONT_REPLY_ENTRIES, HAS_NAT_REPLIES, Header, Hop, LOOPBACK, ON_LINK,
     ReplySource, TO_HOST, drops, exempt, front_reply_index, punt, stage,
 };
-use crate::backend_stats::REPLIES;
 use crate::decision_tables::{coarse_ms, fragment_ports};
 use crate::flow_keys::{halves, in_map, in_words, of_words, opaque};
 use crate::hook::Hook;

@@ -166,7 +166,7 @@ pub const fn mix(word: u64) -> u64 {
 /// A resolved next hop.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C)]
-pub struct Hop {
+pub struct ResolvedHop {
     /// The egress interface, or 0 if it is unknown. [`BY_DAEMON`] is set if XDP cannot transmit on it.
     pub interface: u32,
     /// The MAC address of the next hop.
@@ -181,7 +181,8 @@ pub struct Hop {
     pub reserved: u8,
 }
 
-const _: () = assert!(size_of::<Hop>() == 20 && core::mem::offset_of!(Hop, destination_mac) == 4);
+const _: () =
+    assert!(size_of::<ResolvedHop>() == 20 && core::mem::offset_of!(ResolvedHop, destination_mac) == 4);
 
 /// The entries of `ECMP_GROUPS` for one forwarding plan: 32 groups, of which the first is unused.
 pub const ECMP_ENTRIES: u32 = 32 * phalanx_flow::encap::ECMP_BUCKETS;
@@ -192,7 +193,7 @@ pub const fn ecmp_key(plan: u32, group: u8) -> u32 {
     plan.wrapping_mul(ECMP_ENTRIES).wrapping_add(group as u32 * phalanx_flow::encap::ECMP_BUCKETS)
 }
 
-/// A bit of [`Hop::interface`]: XDP cannot transmit on the interface, and punts its packets. The tc hook ignores it.
+/// A bit of [`ResolvedHop::interface`]: XDP cannot transmit on the interface, and punts its packets. The tc hook ignores it.
 pub const BY_DAEMON: u32 = 1 << 31;
 /// A bit of the interface in a cached route: the kernel finds the next hop on it. Only the tc hook can send that way.
 pub const BY_KERNEL: u32 = 1 << 30;
@@ -204,7 +205,7 @@ pub const MAX_INTERFACE_MACS: u32 = 64;
 /// decides these frames and the daemon sends them.
 pub const LOOPBACK: u32 = 1;
 
-impl Hop {
+impl ResolvedHop {
     /// Returns true if XDP can send to this next hop without the daemon.
     #[inline(always)]
     pub const fn is_direct(&self) -> bool {
@@ -215,13 +216,13 @@ impl Hop {
 /// A member. `MEMBERS` is indexed by forwarding plan and member slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C)]
-pub struct Member {
+pub struct MemberEntry {
     /// The destination address of hand-offs. An IPv4 address is IPv4-mapped.
     pub address: [u8; 16],
     /// The member's id.
     pub id: u32,
     /// The next hop towards the member.
-    pub hop: Hop,
+    pub hop: ResolvedHop,
     /// A `Liveness` as a number.
     pub liveness: u8,
     /// The address family: 4 or 6.
@@ -232,7 +233,7 @@ pub struct Member {
     pub reserved: u8,
 }
 
-const _: () = assert!(size_of::<Member>() == 44);
+const _: () = assert!(size_of::<MemberEntry>() == 44);
 
 /// A backend. `BACKENDS` is indexed by forwarding plan and backend index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -243,7 +244,7 @@ pub struct Backend {
     /// The source address of the outer header.
     pub source: [u8; 16],
     /// The next hop towards the backend.
-    pub hop: Hop,
+    pub hop: ResolvedHop,
     /// The UDP port of the decapsulator.
     pub port_be: [u8; 2],
     /// A `Method` as a number.
@@ -277,7 +278,7 @@ pub struct NamedKey {
 /// The key of a service. With port and protocol zero, it is the key of a VIP, a NAT gateway or a source address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(C)]
-pub struct ServiceKey {
+pub struct ServiceMapKey {
     /// The VIP. An IPv4 address is IPv4-mapped.
     pub address: [u8; 16],
     /// The port, or the first of a range.
@@ -288,7 +289,7 @@ pub struct ServiceKey {
     pub plan: u8,
 }
 
-const _: () = assert!(size_of::<ServiceKey>() == 20);
+const _: () = assert!(size_of::<ServiceMapKey>() == 20);
 
 /// A service's settings: the value of `SERVICES` and `PORT_RANGES`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -317,7 +318,7 @@ pub struct ServiceValue {
     pub resets: u8,
     /// 1 if the service keeps no records.
     pub is_stateless: u8,
-    /// The port of the service's [`ServiceKey`].
+    /// The port of the service's [`ServiceMapKey`].
     pub port_be: [u8; 2],
 }
 
@@ -379,7 +380,7 @@ impl ServiceValue {
 pub struct FrontService {
     /// The VIP. An IPv4 address is IPv4-mapped.
     pub address: [u8; 16],
-    /// The port, protocol and forwarding plan of the [`ServiceKey`].
+    /// The port, protocol and forwarding plan of the [`ServiceMapKey`].
     pub rest: [u8; 4],
     /// The service.
     pub value: ServiceValue,
@@ -479,8 +480,8 @@ impl FibLookup {
 
     /// Returns the next hop that a successful lookup found. `is_direct` says that XDP can transmit on its interface.
     #[inline(always)]
-    pub const fn hop(&self, is_direct: bool) -> Hop {
-        Hop {
+    pub const fn hop(&self, is_direct: bool) -> ResolvedHop {
+        ResolvedHop {
             interface: if is_direct { self.interface } else { self.interface | BY_DAEMON },
             mtu: self.length_mtu,
             source_mac: self.source_mac,

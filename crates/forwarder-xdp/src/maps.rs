@@ -22,9 +22,9 @@ use phalanx_flow::{FlowEntry, FlowKey, FlowSeed, Row};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::abi::{
-    Backend, BackendName, Change, CpuCounters, CpuSyns, FailedKey, FrontReply, FrontService, Header,
-    HeaderExtension, Hop, Key4, Member, MemberKey, NamedKey, Picks, Ports, Prefix, ReplySource, ServiceKey,
-    ServiceValue, SynCopy, change, written,
+    Backend, BackendName, CpuCounters, CpuSyns, FailedKey, FlowChange, FragmentPorts, FrontReply,
+    FrontService, Header, HeaderExtension, Key4, MemberEntry, MemberKey, NamedKey, Picks, Prefix,
+    ReplySource, ResolvedHop, ServiceMapKey, ServiceValue, SynCopy, change, written,
 };
 use crate::maps::flows::apply::Apply;
 use crate::maps::flows::half_open_table::HalfOpen;
@@ -77,7 +77,11 @@ pub(crate) fn open<K: Plain, V: Plain>(ebpf: &Ebpf, name: &str) -> io::Result<Ma
 
 // The sizes that are not asserted beside their types. A change of one needs a new `abi::VERSION`.
 const _: () = {
-    assert!(size_of::<CpuCounters>() == 472 && size_of::<ServiceValue>() == 28 && size_of::<Ports>() == 16);
+    assert!(
+        size_of::<CpuCounters>() == 472
+            && size_of::<ServiceValue>() == 28
+            && size_of::<FragmentPorts>() == 16
+    );
     assert!(size_of::<FailedKey>() == 12 && size_of::<MemberKey>() == 8 && size_of::<Row>() == 8);
 };
 
@@ -89,13 +93,13 @@ pub(crate) struct Maps {
     pub(crate) replicate_after: Map<u32, u32>,
     pub(crate) headers: Map<u32, Header>,
     pub(crate) extensions: Map<u32, HeaderExtension>,
-    pub(crate) members: Map<u32, Member>,
+    pub(crate) members: Map<u32, MemberEntry>,
     pub(crate) member_slots: Map<MemberKey, u32>,
     pub(crate) backends: Map<u32, Backend>,
-    pub(crate) ecmp_groups: Map<u32, Hop>,
+    pub(crate) ecmp_groups: Map<u32, ResolvedHop>,
     pub(crate) backend_names: Map<u32, BackendName>,
     pub(crate) named: Map<NamedKey, u32>,
-    pub(crate) services: Map<ServiceKey, ServiceValue>,
+    pub(crate) services: Map<ServiceMapKey, ServiceValue>,
     pub(crate) front_services: Map<u32, FrontService>,
     pub(crate) port_ranges: Map<Prefix, ServiceValue>,
     pub(crate) sources: Map<Prefix, u32>,
@@ -114,7 +118,7 @@ pub(crate) struct Maps {
     pub(crate) half_open: Flows<HalfOpen>,
     pub(crate) cache: Flows<Map<FlowKey, FlowEntry>>,
     pub(crate) filter: TupleFilter,
-    pub(crate) fragments: Map<FlowKey, Ports>,
+    pub(crate) fragments: Map<FlowKey, FragmentPorts>,
     pub(crate) counters: Map<u32, CpuCounters>,
     pub(crate) syn_meter: Map<u32, SynMeter<u64>>,
     pub(crate) cpu_syns: Map<u32, CpuSyns>,
@@ -277,8 +281,8 @@ impl Maps {
 
     /// Removes flows from the microflow cache.
     pub(crate) fn invalidate_microflows(&self, keys: &[FlowKey]) {
-        let changes: Vec<Change> =
-            keys.iter().map(|key| Change::new(change::INVALIDATE_MICROFLOW, key)).collect();
+        let changes: Vec<FlowChange> =
+            keys.iter().map(|key| FlowChange::new(change::INVALIDATE_MICROFLOW, key)).collect();
         self.apply.make(&changes);
     }
 }

@@ -11,7 +11,7 @@ use phalanx_flow::{
     flow_hash,
 };
 
-use crate::abi::{Change, CpuCounters, Header, MAX_CHANGES, change};
+use crate::abi::{CpuCounters, FlowChange, Header, MAX_CHANGES, change};
 use crate::decision_tables::coarse_ms;
 use crate::half_open_table::{self, Changed};
 use crate::hook::Hook as _;
@@ -20,7 +20,7 @@ use crate::stages::write_flow_record::send_event;
 use crate::stages::{counters, header, line};
 use crate::{flow_tables, source_index};
 
-/// Applies up to [`MAX_CHANGES`] [`Change`]s, which the daemon passes through `BPF_PROG_TEST_RUN`. Sets each one's
+/// Applies up to [`MAX_CHANGES`] [`FlowChange`]s, which the daemon passes through `BPF_PROG_TEST_RUN`. Sets each one's
 /// `what` to 1 if it took effect, or else to 0.
 #[xdp]
 #[inline(always)]
@@ -31,22 +31,22 @@ pub fn phalanx_apply(ctx: XdpContext) -> u32 {
     let mut frame = ctx.frame();
     let mut at = 0usize;
     for _ in 0..MAX_CHANGES {
-        let Some(bytes) = frame.read::<{ size_of::<Change>() }>(at) else { break };
-        // SAFETY: `Change` consists of integers and is valid for any bit pattern.
-        let change: Change = unsafe { core::mem::transmute(bytes) };
+        let Some(bytes) = frame.read::<{ size_of::<FlowChange>() }>(at) else { break };
+        // SAFETY: `FlowChange` consists of integers and is valid for any bit pattern.
+        let change: FlowChange = unsafe { core::mem::transmute(bytes) };
         let made = u32::from(apply(counters, header, plans, &change));
         if !frame.write(at.wrapping_add(40), made.to_ne_bytes()) {
             break;
         }
-        at = at.wrapping_add(size_of::<Change>());
+        at = at.wrapping_add(size_of::<FlowChange>());
     }
     0
 }
 
-const _: () = assert!(core::mem::offset_of!(Change, what) == 40);
+const _: () = assert!(core::mem::offset_of!(FlowChange, what) == 40);
 
 #[inline(always)]
-fn apply(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Change) -> bool {
+fn apply(counters: &mut CpuCounters, header: &Header, plans: u32, change: &FlowChange) -> bool {
     if change.what == change::INVALIDATE_MICROFLOW {
         invalidate_microflow(counters, header, plans, &change.key);
         return true;
@@ -118,7 +118,7 @@ fn promote(counters: &mut CpuCounters, header: &Header, key: &FlowKey) -> bool {
 /// Carries out [`change::RELEASE`]. The set stays locked until the main flow table has the entry, so that no concurrent
 /// FIN is lost.
 #[inline(always)]
-fn release(counters: &mut CpuCounters, header: &Header, change: &Change) -> bool {
+fn release(counters: &mut CpuCounters, header: &Header, change: &FlowChange) -> bool {
     let mut is_full = false;
     let is_moved = half_open_table::change(counters, header, &change.key, |known| {
         let Some(entry) = known.filter(|entry| entry.is_young_version(change.created_at, change.update))
@@ -147,7 +147,7 @@ fn release(counters: &mut CpuCounters, header: &Header, change: &Change) -> bool
 }
 
 #[inline(always)]
-fn entry_of(change: &Change) -> FlowEntry {
+fn entry_of(change: &FlowChange) -> FlowEntry {
     FlowEntry {
         created_at: change.created_at,
         last_seen_ms: change.seen_ms,
@@ -165,7 +165,7 @@ fn entry_of(change: &Change) -> FlowEntry {
 
 /// Carries out [`change::MERGE`], and removes the flow from the flow cache.
 #[inline(always)]
-fn merge(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Change) -> bool {
+fn merge(counters: &mut CpuCounters, header: &Header, plans: u32, change: &FlowChange) -> bool {
     let mut has_ended = false;
     if let Some(entry) = flow_tables::find_in_map(&change.key) {
         // SAFETY: the pointer comes from a map lookup, which the verifier checks. Other CPUs write only individual
@@ -209,7 +209,7 @@ fn invalidate_microflow(counters: &mut CpuCounters, header: &Header, plans: u32,
 }
 
 #[inline(always)]
-fn apply_to(entry: &mut FlowEntry, change: &Change) -> Changed {
+fn apply_to(entry: &mut FlowEntry, change: &FlowChange) -> Changed {
     let changed = match change.what {
         change::STAMP => {
             let unstamped = entry.created_at == 0;

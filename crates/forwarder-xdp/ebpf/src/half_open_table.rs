@@ -8,7 +8,9 @@ use core::arch::asm;
 
 use phalanx_flow::{FlowEntry, FlowKey, FlowSeed, FlowState, flow_hash};
 
-use crate::abi::half_open_set::{Candidates, HalfOpenFlow, HalfOpenSet, Order, SET_FLOWS, set_of, tag_of};
+use crate::abi::half_open_set::{
+    Candidates, HalfOpenFlow, HalfOpenSet, ReuseOrder, SET_FLOWS, set_of, tag_of,
+};
 use crate::abi::{CpuCounters, Header, written};
 use crate::flow_keys::in_map;
 use crate::flow_tables::count_written;
@@ -158,15 +160,15 @@ impl Set {
     }
 
     #[inline(always)]
-    fn order(&self) -> Order {
+    fn order(&self) -> ReuseOrder {
         // SAFETY: `self.at` comes from a map lookup, which the verifier checks.
-        Order(unsafe { (*self.at).order } ^ Order::FIRST)
+        ReuseOrder(unsafe { (*self.at).order } ^ ReuseOrder::FIRST)
     }
 
     #[inline(always)]
-    fn set_order(&self, order: Order) {
+    fn set_order(&self, order: ReuseOrder) {
         // SAFETY: `self.at` comes from a map lookup, which the verifier checks.
-        unsafe { (*self.at).order = order.0 ^ Order::FIRST };
+        unsafe { (*self.at).order = order.0 ^ ReuseOrder::FIRST };
     }
 
     /// Returns the positions whose tag matches the flow's.

@@ -12,7 +12,7 @@ use phalanx_flow::encap::DecapError;
 use phalanx_flow::nat::{Checksum, ChecksumChange};
 use phalanx_flow::packet::Packet;
 
-use crate::abi::Hop;
+use crate::abi::ResolvedHop;
 use crate::packet_access::PacketFrame;
 
 /// The kernel's context for one packet.
@@ -81,7 +81,7 @@ pub(crate) trait Hook: EbpfContext + Sized {
     unsafe fn load_bytes(&self, from: u32, to: *mut u8, length: u32) -> bool;
 
     /// Returns true if the program can send to this next hop without the daemon.
-    fn can_send(hop: &Hop) -> bool;
+    fn can_send(hop: &ResolvedHop) -> bool;
 
     /// Returns the verdict that sends the frame on `interface`, which is that of a next hop.
     fn transmit(&self, interface: u32) -> u32;

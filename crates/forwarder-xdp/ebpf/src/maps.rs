@@ -14,10 +14,11 @@ use crate::abi::backend_stats::{BackendStats, MAX_PAIRS, Pair, RowStarts};
 use crate::abi::half_open_set::HalfOpenSet;
 use crate::abi::{
     AnswersKey, BACKEND_KEYS, Backend, BackendName, ClientRoute, CpuCounters, CpuSyns, ECMP_ENTRIES, FRONT,
-    FRONT_REPLY_ENTRIES, FailedKey, FirewallAnswers, FrontReply, FrontService, Header, HeaderExtension, Hop,
-    Key4, MAX_ANSWERS, MAX_CLIENT_ROUTES, MAX_HOST_ADDRESSES, MAX_INTERFACE_MACS, MAX_MEMBERS, MAX_PEER_MACS,
-    MAX_PREFIXES, MAX_REMOTE_VIPS, Member, MemberKey, NamedKey, PAGE_WORDS, PLANS, Picks, Ports, ROW_BLOCKS,
-    ROWS, ReplySource, SERVICE_KEYS, ServiceKey, ServiceValue, SynCopy, Written, stage,
+    FRONT_REPLY_ENTRIES, FailedKey, FirewallAnswers, FragmentPorts, FrontReply, FrontService, Header,
+    HeaderExtension, Key4, MAX_ANSWERS, MAX_CLIENT_ROUTES, MAX_HOST_ADDRESSES, MAX_INTERFACE_MACS,
+    MAX_MEMBERS, MAX_PEER_MACS, MAX_PREFIXES, MAX_REMOTE_VIPS, MemberEntry, MemberKey, NamedKey, PAGE_WORDS,
+    PLANS, Picks, ROW_BLOCKS, ROWS, ReplySource, ResolvedHop, SERVICE_KEYS, ServiceMapKey, ServiceValue,
+    SynCopy, Written, stage,
 };
 use crate::flow_keys::store_words;
 use crate::lookup_results::Lookups;
@@ -47,7 +48,7 @@ pub(crate) static HEADERS: Array<Header> = Array::with_max_entries(PLANS, 0);
 pub(crate) static EXTENSIONS: Array<HeaderExtension> = Array::with_max_entries(PLANS, 0);
 /// The members, by forwarding plan and member slot.
 #[map]
-pub(crate) static MEMBERS: Array<Member> = Array::with_max_entries(PLANS * MAX_MEMBERS, 0);
+pub(crate) static MEMBERS: Array<MemberEntry> = Array::with_max_entries(PLANS * MAX_MEMBERS, 0);
 /// The members' slots (indexes into `MEMBERS`), by forwarding plan and id.
 #[map]
 pub(crate) static MEMBER_SLOTS: HashMap<MemberKey, u32> = HashMap::with_max_entries(PLANS * MAX_MEMBERS, 0);
@@ -62,7 +63,7 @@ pub(crate) static BACKEND_NAMES: Array<BackendName> = Array::with_max_entries(BA
 pub(crate) static NAMED: HashMap<NamedKey, u32> = HashMap::with_max_entries(BACKEND_KEYS, NO_PREALLOC);
 /// The services and their VIPs.
 #[map]
-pub(crate) static SERVICES: HashMap<ServiceKey, ServiceValue> = HashMap::with_max_entries(1024, 0);
+pub(crate) static SERVICES: HashMap<ServiceMapKey, ServiceValue> = HashMap::with_max_entries(1024, 0);
 /// A direct-mapped table in front of `SERVICES`, by forwarding plan and position.
 #[map]
 pub(crate) static FRONT_SERVICES: Array<FrontService> = Array::with_max_entries(PLANS * FRONT, 0);
@@ -103,7 +104,7 @@ pub(crate) static REMOTE_VIPS: HashMap<[u64; 2], u32> =
 pub(crate) static NEXT_HOPS: Array<route_cache::Entry> = Array::with_max_entries(route_cache::ENTRIES, 0);
 /// The next hop of each bucket of each ECMP group, by forwarding plan. Not pinned, so it starts empty.
 #[map]
-pub(crate) static ECMP_GROUPS: Array<Hop> = Array::with_max_entries(PLANS * ECMP_ENTRIES, 0);
+pub(crate) static ECMP_GROUPS: Array<ResolvedHop> = Array::with_max_entries(PLANS * ECMP_ENTRIES, 0);
 /// The failed backends, whose flows are reset or moved.
 #[map]
 pub(crate) static FAILED: HashMap<FailedKey, u32> = HashMap::with_max_entries(BACKEND_KEYS, NO_PREALLOC);
@@ -151,7 +152,7 @@ pub(crate) static FILTER: Array<u64> = Array::with_max_entries(1, MAPPABLE);
 pub(crate) static CACHE: LruHashMap<FlowKey, FlowEntry> = LruHashMap::with_max_entries(1024, 0);
 /// The ports of fragmented packets.
 #[map]
-pub(crate) static FRAGMENTS: LruHashMap<FlowKey, Ports> = LruHashMap::with_max_entries(4096, 0);
+pub(crate) static FRAGMENTS: LruHashMap<FlowKey, FragmentPorts> = LruHashMap::with_max_entries(4096, 0);
 /// The ring buffer of flow events for the daemon ([`crate::abi::RawEvent`]).
 #[map]
 pub(crate) static EVENTS: RingBuf = RingBuf::with_byte_size(1 << 22, 0);

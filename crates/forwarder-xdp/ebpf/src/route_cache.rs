@@ -12,7 +12,7 @@ use phalanx_flow::encap::LinkHeader;
 use phalanx_flow::microflow_cache::{MicroflowEntry, MicroflowKey};
 use phalanx_flow::{BackendIndex, FlowSeed, flow_hash};
 
-use crate::abi::{Header, Hop, mix};
+use crate::abi::{Header, ResolvedHop, mix};
 use crate::flow_keys::of_words;
 use crate::maps::NEXT_HOPS;
 use crate::stages::{SharedLine, line};
@@ -42,7 +42,7 @@ pub(crate) struct Entry {
 pub(crate) struct Route {
     /// The first eight bytes of the Ethernet header.
     macs: u64,
-    /// The next four, and in the high half the [`Hop::interface`].
+    /// The next four, and in the high half the [`ResolvedHop::interface`].
     interface: u64,
     /// The MTU, and in the high half the [`Self::next_hop`].
     mtu: u64,
@@ -50,7 +50,7 @@ pub(crate) struct Route {
 
 impl Route {
     #[inline(always)]
-    pub(crate) fn new(hop: &Hop) -> Self {
+    pub(crate) fn new(hop: &ResolvedHop) -> Self {
         let ([a, b, c, d, e, f], [g, h, i, j, k, l]) = (hop.destination_mac, hop.source_mac);
         Self {
             macs: u64::from_ne_bytes([a, b, c, d, e, f, g, h]),

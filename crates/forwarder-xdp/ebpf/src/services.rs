@@ -2,7 +2,7 @@
 
 use crate::abi::{
     FRONT, HAS_BLOCKS, HAS_PORT_RANGES, HAS_SOURCE, HAS_SOURCE_POOLS, Header, NO_BLOCK, SOURCE_ADDRESSES,
-    ServiceKey, ServiceValue, first_of_eight, front_index, vip_bit,
+    ServiceMapKey, ServiceValue, first_of_eight, front_index, vip_bit,
 };
 use crate::flow_keys::{Aligned, halves, opaque};
 use crate::maps::{EXTENSIONS, FRONT_SERVICES, PORT_RANGES, SERVICES, SOURCES};
@@ -21,8 +21,9 @@ pub(crate) fn find(header: &Header, plan: u32, words: [u64; 5]) -> Option<&'stat
         return Some(value);
     }
     let key = Aligned([words[2], words[3], u64::from(rest(plan, words))]);
-    // SAFETY: the active plan's entries are never changed, and the words begin with the layout of a `ServiceKey`.
-    unsafe { SERVICES.get(&*(&raw const key).cast::<ServiceKey>()) }.filter(|value| value.block != NO_BLOCK)
+    // SAFETY: the active plan's entries are never changed, and the words begin with the layout of a `ServiceMapKey`.
+    unsafe { SERVICES.get(&*(&raw const key).cast::<ServiceMapKey>()) }
+        .filter(|value| value.block != NO_BLOCK)
 }
 
 /// Returns the port that identifies the flow's service, in memory order. It is the first of a range.
@@ -63,7 +64,7 @@ pub(crate) fn is_service_address(address: &[u8; 16], plan: u32) -> bool {
 /// Returns the entry of such an address.
 #[inline(always)]
 pub(crate) fn find_address(address: &[u8; 16], plan: u32) -> Option<&'static ServiceValue> {
-    let key = ServiceKey { address: *address, port_be: [0; 2], protocol: 0, plan: plan as u8 };
+    let key = ServiceMapKey { address: *address, port_be: [0; 2], protocol: 0, plan: plan as u8 };
     // SAFETY: the active plan's entries are never changed.
     unsafe { SERVICES.get(&key) }
 }
@@ -123,7 +124,7 @@ const fn port(words: [u64; 5]) -> u16 {
     (words[4] >> 16) as u16
 }
 
-/// The destination port, the protocol and the forwarding plan, as in a [`ServiceKey`].
+/// The destination port, the protocol and the forwarding plan, as in a [`ServiceMapKey`].
 #[inline(always)]
 const fn rest(plan: u32, words: [u64; 5]) -> u32 {
     (words[4] >> 16) as u32 & 0xff_ffff | plan << 24

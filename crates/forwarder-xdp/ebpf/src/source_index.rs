@@ -3,7 +3,7 @@
 use phalanx_flow::Method;
 use phalanx_flow::source_nat::number_of;
 
-use crate::abi::{Change, Header};
+use crate::abi::{FlowChange, Header};
 use crate::flow_keys::{halves, in_map};
 use crate::maps::SOURCE_INDEX;
 use crate::stages::send::backend;
@@ -11,7 +11,7 @@ use crate::{entry_lookup, flow_tables};
 
 /// Carries out [`IS_INDEXED`](crate::abi::change::IS_INDEXED).
 #[inline(always)]
-pub(crate) fn is_indexed(change: &Change) -> bool {
+pub(crate) fn is_indexed(change: &FlowChange) -> bool {
     // SAFETY: the kernel keeps the element's memory valid. If it is reused during the read, the keys differ.
     let Some(indexed) = (unsafe { SOURCE_INDEX.get(change.source()) }) else { return false };
     // For arrays, LLVM would call a function that compares bytes.
@@ -21,7 +21,7 @@ pub(crate) fn is_indexed(change: &Change) -> bool {
 
 /// Carries out [`PRUNE_SOURCE`](crate::abi::change::PRUNE_SOURCE).
 #[inline(always)]
-pub(crate) fn prune(header: &Header, plan: u32, change: &Change) -> bool {
+pub(crate) fn prune(header: &Header, plan: u32, change: &FlowChange) -> bool {
     // A new flow that claims the source between the last two steps loses it, and its client retransmits the SYN.
     if has_source(header, plan, change)
         || !is_indexed(change)
@@ -39,7 +39,7 @@ pub(crate) fn prune(header: &Header, plan: u32, change: &Change) -> bool {
 
 /// Whether the record of the change's flow has its source.
 #[inline(always)]
-fn has_source(header: &Header, plan: u32, change: &Change) -> bool {
+fn has_source(header: &Header, plan: u32, change: &FlowChange) -> bool {
     let Some((entry, _)) = entry_lookup::find(header, &change.key, || false) else { return false };
     let Some(backend) = backend(plan, entry.backend) else { return false };
     let source = change.source();

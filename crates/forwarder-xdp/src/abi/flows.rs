@@ -57,7 +57,7 @@ impl Key4 {
 /// The ports of a fragmented packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
-pub struct Ports {
+pub struct FragmentPorts {
     /// The expiry time, in milliseconds of the program's clock.
     pub until_ms: u64,
     /// The source and destination port, in network byte order.
@@ -105,7 +105,7 @@ impl RawEvent {
 /// A change to one flow that the daemon requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
-pub struct Change {
+pub struct FlowChange {
     /// The flow.
     pub key: FlowKey,
     /// The operation, one of the constants in [`change`].
@@ -130,9 +130,9 @@ pub struct Change {
     pub block: u16,
 }
 
-const _: () = assert!(size_of::<Change>() == 80);
+const _: () = assert!(size_of::<FlowChange>() == 80);
 
-impl Change {
+impl FlowChange {
     /// The position of the source in a change of the source index. It takes the place of the four times.
     const SOURCE_AT: usize = core::mem::offset_of!(Self, created_at);
 
@@ -146,7 +146,7 @@ impl Change {
 }
 
 #[cfg(not(target_arch = "bpf"))]
-impl Change {
+impl FlowChange {
     /// Creates a change whose arguments are all zero.
     pub fn new(what: u32, key: &FlowKey) -> Self {
         Self {
@@ -190,7 +190,7 @@ impl Change {
     }
 }
 
-/// The operations of a [`Change`].
+/// The operations of a [`FlowChange`].
 pub mod change {
     /// Sets the entry's creation time if it has none.
     pub const STAMP: u32 = 1;
@@ -232,7 +232,7 @@ pub mod change {
 pub const MAX_CHANGES: usize = 16;
 
 #[cfg(not(target_arch = "bpf"))]
-impl Change {
+impl FlowChange {
     /// Returns the change as bytes, in native byte order.
     pub fn to_bytes(self) -> [u8; size_of::<Self>()] {
         // SAFETY: `Self` is `#[repr(C)]` and consists of integers without implicit padding: 40 + 2 × 4 + 2 × 8 + 3 × 4

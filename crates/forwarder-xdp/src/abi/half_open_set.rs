@@ -27,7 +27,7 @@ const _: () = assert!(size_of::<HalfOpenFlow>() == 96);
 pub struct HalfOpenSet {
     /// 1 while a CPU is changing the set.
     pub lock: u32,
-    /// The [`Order`] of the positions, XORed with [`Order::FIRST`].
+    /// The [`ReuseOrder`] of the positions, XORed with [`ReuseOrder::FIRST`].
     pub order: u32,
     /// The number of insertions into this set. It skips 0 when it wraps around.
     pub count: u32,
@@ -110,9 +110,9 @@ impl Candidates {
 /// The order in which a set's positions are reused: free ones first, then the oldest. Each position takes four bits,
 /// and the next one is in the lowest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Order(pub(crate) u32);
+pub struct ReuseOrder(pub(crate) u32);
 
-impl Order {
+impl ReuseOrder {
     /// The order of an empty set.
     pub const FIRST: u32 = 0x7654_3210;
 
@@ -150,10 +150,10 @@ mod tests {
 
     use super::*;
 
-    /// Compares `Order` with a queue, over a pseudo-random sequence of insertions and removals.
+    /// Compares `ReuseOrder` with a queue, over a pseudo-random sequence of insertions and removals.
     #[test]
     fn order_matches_queue_with_free_positions_first() {
-        let mut order = Order(Order::FIRST);
+        let mut order = ReuseOrder(ReuseOrder::FIRST);
         let mut queue: VecDeque<usize> = (0..SET_FLOWS).collect();
         let mut state = 1_u64;
         for _ in 0..10_000 {

@@ -17,7 +17,7 @@ use phalanx_flow::source_nat::SourcePool;
 use phalanx_flow::{FlowEntry, FlowKey, Version};
 
 use crate::abi::half_open_set::SET_FLOWS;
-use crate::abi::{Key4, NO_BLOCK, SERVICE_KEYS, SLOTS, ServiceKey, ServiceValue, VALUES_PER_WORD};
+use crate::abi::{Key4, NO_BLOCK, SERVICE_KEYS, SLOTS, ServiceMapKey, ServiceValue, VALUES_PER_WORD};
 use crate::load::{checkpoint, pins};
 use crate::maps::array_mapping::ArrayMapping;
 use crate::maps::plan::slot_table;
@@ -140,7 +140,7 @@ impl PreviousFlows {
 }
 
 /// Returns a slot table with the blocks that `services` name, under the same numbers.
-fn convert_slots(previous: &SlotMap, services: &Map<ServiceKey, ServiceValue>) -> io::Result<SlotMap> {
+fn convert_slots(previous: &SlotMap, services: &Map<ServiceMapKey, ServiceValue>) -> io::Result<SlotMap> {
     let mut numbers = BTreeSet::new();
     services.each(&mut |_, service| numbers.extend([service.block, service.earlier]))?;
     numbers.remove(&NO_BLOCK);

@@ -15,9 +15,9 @@ use phalanx_flow::{FlowEntry, FlowKey, Row};
 
 use crate::abi::backend_stats::{BackendStats, Pair, RowStarts};
 use crate::abi::{
-    Backend, BackendName, ClientRoute, CpuCounters, CpuSyns, FailedKey, FirewallAnswers, FrontReply,
-    FrontService, Header, HeaderExtension, Hop, Key4, Member, MemberKey, NamedKey, Picks, Ports, Prefix,
-    ReplySource, ServiceKey, ServiceValue,
+    Backend, BackendName, ClientRoute, CpuCounters, CpuSyns, FailedKey, FirewallAnswers, FragmentPorts,
+    FrontReply, FrontService, Header, HeaderExtension, Key4, MemberEntry, MemberKey, NamedKey, Picks, Prefix,
+    ReplySource, ResolvedHop, ServiceMapKey, ServiceValue,
 };
 
 /// Commands of `bpf(2)` (`include/uapi/linux/bpf.h`).
@@ -67,8 +67,8 @@ macro_rules! plain {
         )*
     };
 }
-plain!(FlowKey FlowEntry Row Backend BackendName NamedKey CpuCounters CpuSyns FailedKey FrontService Header Key4 Member MemberKey Ports ServiceKey ServiceValue RowStarts BackendStats Pair);
-plain!(ClientRoute FirewallAnswers FrontReply HeaderExtension Hop Picks Prefix ReplySource SourceKey SourcePool);
+plain!(FlowKey FlowEntry Row Backend BackendName NamedKey CpuCounters CpuSyns FailedKey FrontService Header Key4 MemberEntry MemberKey FragmentPorts ServiceMapKey ServiceValue RowStarts BackendStats Pair);
+plain!(ClientRoute FirewallAnswers FrontReply HeaderExtension ResolvedHop Picks Prefix ReplySource SourceKey SourcePool);
 
 #[repr(C)]
 #[derive(Default)]

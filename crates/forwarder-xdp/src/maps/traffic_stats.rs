@@ -13,7 +13,7 @@ use phalanx_flow::key::{address, mapped, octets, unmapped};
 use phalanx_forwarder::engine::CompiledPlan;
 use phalanx_forwarder::{PlanService, Totals, Traffic, TrafficKey};
 
-use crate::abi::ServiceKey;
+use crate::abi::ServiceMapKey;
 use crate::abi::backend_stats::{BackendStats, MAX_PAIRS, NO_ROW, Pair, REPLIES, RowStarts, bucket_of};
 use crate::maps::prefixes::words;
 use crate::maps::syscalls::Map;
@@ -69,7 +69,7 @@ impl From<&PlanService> for ServiceId {
 
 impl ServiceId {
     /// Converts a key of `SERVICES`. Returns `None` for the key of a bare VIP.
-    pub(crate) fn of_key(key: &ServiceKey) -> Option<Self> {
+    pub(crate) fn of_key(key: &ServiceMapKey) -> Option<Self> {
         let family = if key.address == mapped(unmapped(key.address)) { 4 } else { 6 };
         let port = u16::from_be_bytes(key.port_be);
         (key.protocol != 0).then(|| Self {

@@ -22,7 +22,7 @@ use phalanx_flow::nat::{Checksum, ChecksumChange};
 use phalanx_flow::packet::{Frame as _, Packet, Reader as _};
 
 use super::{Hook, Tunnel, field};
-use crate::abi::{ANY_NEXT_HOP, BY_DAEMON, BY_KERNEL, Hop, LOOPBACK};
+use crate::abi::{ANY_NEXT_HOP, BY_DAEMON, BY_KERNEL, LOOPBACK, ResolvedHop};
 use crate::maps::{TC_STAGES, TC_TO_FIREWALL};
 use crate::packet_access::{AfterEthernet, ETHERNET, with_ethernet};
 
@@ -163,7 +163,7 @@ impl Hook for TcContext {
     }
 
     #[inline(always)]
-    fn can_send(hop: &Hop) -> bool {
+    fn can_send(hop: &ResolvedHop) -> bool {
         hop.interface & !BY_DAEMON != 0
     }
 

@@ -12,7 +12,7 @@ use phalanx_flow::nat::{Checksum, ChecksumChange};
 use phalanx_flow::packet::{Frame as _, Packet, Reader as _};
 
 use super::{Hook, Tunnel, field};
-use crate::abi::Hop;
+use crate::abi::ResolvedHop;
 use crate::maps::{STAGES, TO_FIREWALL};
 
 impl Hook for XdpContext {
@@ -96,7 +96,7 @@ impl Hook for XdpContext {
     }
 
     #[inline(always)]
-    fn can_send(hop: &Hop) -> bool {
+    fn can_send(hop: &ResolvedHop) -> bool {
         hop.is_direct()
     }
 

@@ -22,8 +22,8 @@ use super::write_flow_record::store_fragment_ports;
 use super::{count, counters, drop, header, stats, tail_call, work};
 use crate::abi::backend_stats::REPLIES;
 use crate::abi::{
-    BY_DAEMON, BY_KERNEL, CpuCounters, FRONT_REPLY_ENTRIES, HAS_NAT_REPLIES, Header, Hop, LOOPBACK, ON_LINK,
-    ReplySource, TO_HOST, drops, exempt, front_reply_index, punt, stage,
+    BY_DAEMON, BY_KERNEL, CpuCounters, FRONT_REPLY_ENTRIES, HAS_NAT_REPLIES, Header, LOOPBACK, ON_LINK,
+    ReplySource, ResolvedHop, TO_HOST, drops, exempt, front_reply_index, punt, stage,
 };
 use crate::decision_tables::{coarse_ms, fragment_ports};
 use crate::flow_keys::{halves, in_map, in_words, of_words, opaque};
@@ -264,7 +264,9 @@ fn route_by_kernel(family: u8, client: &[u8; 16]) -> Option<Route> {
     let interface = route.interface | BY_KERNEL | BY_DAEMON;
     let [.., a, b, c, d] = read(client);
     let next_hop = if route.next_hop == ON_LINK { u32::from_ne_bytes([a, b, c, d]) } else { route.next_hop };
-    Some(Route::new(&Hop { interface, mtu: route.mtu as u16, ..Hop::default() }).via(next_hop))
+    Some(
+        Route::new(&ResolvedHop { interface, mtu: route.mtu as u16, ..ResolvedHop::default() }).via(next_hop),
+    )
 }
 
 /// Returns XDP's route to a client on this host. The kernel accepts the frame only with the receiving interface's MAC
@@ -274,12 +276,12 @@ fn route_to_host<H: Hook>(ctx: &H, family: u8, client: &[u8; 16]) -> Option<Rout
     let mtu = route_by_kernel(family, client).filter(|route| route.interface() & TO_HOST != 0)?.mtu();
     // SAFETY: the kernel keeps a map's value valid while the program runs.
     let [destination_mac @ .., _, _] = unsafe { *INTERFACE_MACS.get_ptr(&ctx.ingress())? }.to_le_bytes();
-    Some(Route::new(&Hop {
+    Some(Route::new(&ResolvedHop {
         interface: TO_HOST,
         destination_mac,
         source_mac: FROM_FORWARDER,
         mtu,
-        ..Hop::default()
+        ..ResolvedHop::default()
     }))
 }
 

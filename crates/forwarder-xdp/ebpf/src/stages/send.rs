@@ -13,8 +13,8 @@ use phalanx_flow::{BackendIndex, MemberId, MemberSlot, Method, Requester, Verdic
 
 use super::{counters, drop, header, source_nat, stats, tail_call, work};
 use crate::abi::{
-    BY_DAEMON, Backend, CpuCounters, FibLookup, Hop, LOOPBACK, MAX_BACKENDS, MAX_MEMBERS, Member,
-    backend_key, drops, ecmp_key, punt, stage,
+    BY_DAEMON, Backend, CpuCounters, FibLookup, LOOPBACK, MAX_BACKENDS, MAX_MEMBERS, MemberEntry,
+    ResolvedHop, backend_key, drops, ecmp_key, punt, stage,
 };
 use crate::flow_keys::in_map;
 use crate::hook::{Hook, Tunnel};
@@ -35,8 +35,10 @@ pub(super) fn forward_stage<H: Hook>(ctx: &H) -> u32 {
     {
         stats.count_connection();
     }
-    let mut hop =
-        Hop { mtu: backend.hop.mtu, ..*hop_of_flow::<H>(work.plan, &backend.hop, work.decision.hash) };
+    let mut hop = ResolvedHop {
+        mtu: backend.hop.mtu,
+        ..*hop_of_flow::<H>(work.plan, &backend.hop, work.decision.hash)
+    };
     let Some(method) = Method::from_u8(backend.method) else {
         return drop::<H>(counters, drops::NO_NEXT_HOP);
     };
@@ -98,7 +100,7 @@ pub(super) fn hand_off_stage<H: Hook>(ctx: &H) -> u32 {
     let Verdict::HandOff(to) = work.decision.verdict else { return H::DROP };
     let Some(member) = member(work.plan, to.to) else { return drop::<H>(counters, drops::NO_NEXT_HOP) };
     let mut hop =
-        Hop { mtu: member.hop.mtu, ..*hop_of_flow::<H>(work.plan, &member.hop, work.decision.hash) };
+        ResolvedHop { mtu: member.hop.mtu, ..*hop_of_flow::<H>(work.plan, &member.hop, work.decision.hash) };
     if !resolve_hop(ctx, counters, member.family, &header.local_address, &member.address, &mut hop) {
         work.why = punt::NO_NEXT_HOP;
         return tail_call(ctx, counters, stage::PUNT);
@@ -160,7 +162,7 @@ fn tunnel(packet: &Packet, outer: &Outer) -> Tunnel {
 
 /// Returns the interface and MAC addresses for the flow with this hash. The MTU is that of `hop`.
 #[inline(always)]
-pub(super) fn hop_of_flow<H: Hook>(plan: u32, hop: &'static Hop, hash: u64) -> &'static Hop {
+pub(super) fn hop_of_flow<H: Hook>(plan: u32, hop: &'static ResolvedHop, hash: u64) -> &'static ResolvedHop {
     if hop.group == 0 {
         return hop;
     }
@@ -179,7 +181,7 @@ fn resolve_hop<H: Hook>(
     family: u8,
     source: &[u8; 16],
     destination: &[u8; 16],
-    hop: &mut Hop,
+    hop: &mut ResolvedHop,
 ) -> bool {
     let ingress = ctx.ingress();
     if ingress == LOOPBACK {
@@ -287,7 +289,7 @@ pub(crate) fn backend(plan: u32, index: BackendIndex) -> Option<&'static Backend
 }
 
 #[inline(always)]
-fn member(plan: u32, slot: MemberSlot) -> Option<&'static Member> {
+fn member(plan: u32, slot: MemberSlot) -> Option<&'static MemberEntry> {
     let slot = u32::from(slot.0);
     if slot >= MAX_MEMBERS {
         return None;
@@ -296,15 +298,15 @@ fn member(plan: u32, slot: MemberSlot) -> Option<&'static Member> {
 }
 
 #[inline(always)]
-fn link(hop: &Hop) -> LinkHeader {
+fn link(hop: &ResolvedHop) -> LinkHeader {
     LinkHeader { source: hop.source_mac, destination: hop.destination_mac }
 }
 
 /// Builds the link header for a next hop in a map, reading the MAC addresses in words.
 #[inline(always)]
-pub(super) fn link_in_words(hop: &'static Hop) -> LinkHeader {
+pub(super) fn link_in_words(hop: &'static ResolvedHop) -> LinkHeader {
     let macs = (&raw const hop.destination_mac).cast::<[u8; 12]>();
-    // SAFETY: `source_mac` directly follows `destination_mac`, so the twelve bytes are within the `Hop`.
+    // SAFETY: `source_mac` directly follows `destination_mac`, so the twelve bytes are within the `ResolvedHop`.
     let [a, b, c, d, e, f, g, h, i, j, k, l] = unsafe { load(macs) };
     LinkHeader { destination: [a, b, c, d, e, f], source: [g, h, i, j, k, l] }
 }
@@ -315,7 +317,7 @@ fn sent<H: Hook>(
     ctx: &H,
     counters: &mut CpuCounters,
     work: &mut Work,
-    hop: &Hop,
+    hop: &ResolvedHop,
     wrapped: Result<(), EncapError>,
 ) -> u32 {
     match wrapped {

@@ -9,7 +9,7 @@ use phalanx_flow::{FlowEntry, FlowEventKind, FlowFlags, FlowKey, FlowState, Requ
 
 use super::decide::execute;
 use super::{NO_WAKEUP, counters, header, line, work};
-use crate::abi::{CpuCounters, FRAGMENT_LIFE_MS, Header, Ports, RawEvent};
+use crate::abi::{CpuCounters, FRAGMENT_LIFE_MS, FragmentPorts, Header, RawEvent};
 use crate::decision_tables::coarse_ms;
 use crate::flow_tables::{self, ANY};
 use crate::half_open_table::{self, Changed};
@@ -123,7 +123,7 @@ fn record(counters: &mut CpuCounters, header: &Header, work: &Work) {
 #[inline(always)]
 pub(super) fn store_fragment_ports(counters: &mut CpuCounters, key: &FlowKey, ports: [[u8; 2]; 2]) {
     let until_ms = coarse_ms(counters).wrapping_add(FRAGMENT_LIFE_MS);
-    let _ = FRAGMENTS.insert(key, &Ports { until_ms, ports, reserved: [0; 4] }, ANY);
+    let _ = FRAGMENTS.insert(key, &FragmentPorts { until_ms, ports, reserved: [0; 4] }, ANY);
 }
 
 /// Updates the microflow cache.

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use aya::Ebpf;
 use aya::programs::Xdp;
 
-use crate::abi::{APPLY, Change, MAX_CHANGES};
+use crate::abi::{APPLY, FlowChange, MAX_CHANGES};
 use crate::bpf_prog_test_run::run;
 
 /// The loaded `phalanx_apply` program.
@@ -21,7 +21,7 @@ impl Apply {
     }
 
     /// Applies the changes, and returns for each whether it took effect.
-    pub(crate) fn make(&self, changes: &[Change]) -> Vec<bool> {
+    pub(crate) fn make(&self, changes: &[FlowChange]) -> Vec<bool> {
         let mut made = Vec::with_capacity(changes.len());
         for changes in changes.chunks(MAX_CHANGES) {
             let mut bytes = Vec::with_capacity(size_of_val(changes));
@@ -30,7 +30,7 @@ impl Apply {
             }
             match run(self.0.as_fd(), &bytes, None) {
                 Ok((_, answer)) => {
-                    made.extend(answer.chunks_exact(size_of::<Change>()).map(|change| change[40] == 1))
+                    made.extend(answer.chunks_exact(size_of::<FlowChange>()).map(|change| change[40] == 1))
                 }
                 Err(error) => {
                     tracing::error!(%error, "cannot apply flow changes to the BPF maps");

@@ -13,7 +13,7 @@ use phalanx_flow::{FlowEntry, FlowKey, FlowSeed, flow_hash};
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
 use crate::abi::half_open_set::{HalfOpenFlow, HalfOpenSet, SET_FLOWS, set_of, tag_of};
-use crate::abi::{Change, change};
+use crate::abi::{FlowChange, change};
 use crate::maps::flows::apply::Apply;
 use crate::maps::flows::tables::Table;
 
@@ -151,7 +151,7 @@ impl HalfOpen {
             .map(|flow| flow.entry)
     }
 
-    fn make(&self, change: Change) -> bool {
+    fn make(&self, change: FlowChange) -> bool {
         self.apply.make(&[change]) == [true]
     }
 }
@@ -177,12 +177,12 @@ impl Table for HalfOpen {
     }
 
     fn put(&self, key: &FlowKey, entry: &FlowEntry) -> io::Result<()> {
-        let put = Change::of_entry(change::PUT, key, entry);
+        let put = FlowChange::of_entry(change::PUT, key, entry);
         if self.make(put) { Ok(()) } else { Err(io::ErrorKind::ResourceBusy.into()) }
     }
 
     fn delete(&self, key: &FlowKey) -> io::Result<bool> {
-        Ok(self.make(Change::new(change::REMOVE_HALF_OPEN, key)))
+        Ok(self.make(FlowChange::new(change::REMOVE_HALF_OPEN, key)))
     }
 
     fn batch(

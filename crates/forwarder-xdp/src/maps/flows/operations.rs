@@ -10,7 +10,7 @@ use phalanx_forwarder::engine::entry::{
 };
 use phalanx_forwarder::{FlowTable, FlowVersion, RowSet, ScanCursor, Upserted, eviction_threshold};
 
-use crate::abi::{Change, change};
+use crate::abi::{FlowChange, change};
 use crate::maps::flows::tables::{AnyFlows as _, Walk};
 use crate::maps::plan::writer::Names;
 use crate::maps::{Kind, now_ms};
@@ -90,7 +90,7 @@ impl XdpForwarder {
         let now_ms = now_ms();
         let change = |(version, min_idle): &(FlowVersion, Duration)| {
             let seen_ms = now_ms.saturating_sub(min_idle.as_millis() as u64);
-            Change { seen_ms, ..of_version(what, version) }
+            FlowChange { seen_ms, ..of_version(what, version) }
         };
         self.maps.apply.make(&flows.iter().map(change).collect::<Vec<_>>())
     }
@@ -111,10 +111,10 @@ impl XdpForwarder {
             if let Some(backend) = names.number(&record.backend)
                 && let Some(entry) = entry_to_merge(entry_of(record, backend, now_ms), known.as_ref())
             {
-                changes.push(Change::of_entry(change::MERGE, &record.key, &entry));
+                changes.push(FlowChange::of_entry(change::MERGE, &record.key, &entry));
                 positions.push(Some(position));
                 if known.is_some() {
-                    changes.push(Change::new(change::PROMOTE, &record.key));
+                    changes.push(FlowChange::new(change::PROMOTE, &record.key));
                     positions.push(None);
                 }
             }
@@ -148,8 +148,8 @@ fn entry_to_merge(received: FlowEntry, half_open: Option<&FlowEntry>) -> Option<
 }
 
 /// Returns a change that applies to one version of a flow only.
-fn of_version(what: u32, &(key, created_at, update): &FlowVersion) -> Change {
-    Change { update, created_at, ..Change::new(what, &key) }
+fn of_version(what: u32, &(key, created_at, update): &FlowVersion) -> FlowChange {
+    FlowChange { update, created_at, ..FlowChange::new(what, &key) }
 }
 
 impl FlowTable for XdpForwarder {
@@ -183,11 +183,12 @@ impl FlowTable for XdpForwarder {
 
     fn remove(&self, key: &FlowKey, created_at: u64, min_idle: Duration) -> bool {
         let seen_ms = now_ms().saturating_sub(min_idle.as_millis() as u64);
-        self.maps.apply.make(&[Change { created_at, seen_ms, ..Change::new(change::REMOVE, key) }]) == [true]
+        self.maps.apply.make(&[FlowChange { created_at, seen_ms, ..FlowChange::new(change::REMOVE, key) }])
+            == [true]
     }
 
     fn stamp(&self, key: &FlowKey, created_at: u64) -> bool {
-        self.maps.apply.make(&[Change { created_at, ..Change::new(change::STAMP, key) }]) == [true]
+        self.maps.apply.make(&[FlowChange { created_at, ..FlowChange::new(change::STAMP, key) }]) == [true]
     }
 
     fn remove_versions(&self, flows: &[(FlowVersion, Duration)]) -> Vec<bool> {
@@ -200,9 +201,9 @@ impl FlowTable for XdpForwarder {
     }
 
     fn set_stale(&self, keys: &[FlowKey], stale: bool) {
-        let changes: Vec<Change> = keys
+        let changes: Vec<FlowChange> = keys
             .iter()
-            .map(|key| Change { update: u32::from(stale), ..Change::new(change::STALE, key) })
+            .map(|key| FlowChange { update: u32::from(stale), ..FlowChange::new(change::STALE, key) })
             .collect();
         self.maps.apply.make(&changes);
     }
@@ -210,16 +211,16 @@ impl FlowTable for XdpForwarder {
     fn forget_blocks(&self, keys: &[FlowKey]) {
         self.maps
             .apply
-            .make(&keys.iter().map(|key| Change::new(change::FORGET_BLOCK, key)).collect::<Vec<_>>());
+            .make(&keys.iter().map(|key| FlowChange::new(change::FORGET_BLOCK, key)).collect::<Vec<_>>());
     }
 
     fn touch(&self, flows: &[(FlowKey, u32)]) {
         let now_ms = now_ms();
-        let changes: Vec<Change> = flows
+        let changes: Vec<FlowChange> = flows
             .iter()
-            .map(|(key, idle_ms)| Change {
+            .map(|(key, idle_ms)| FlowChange {
                 seen_ms: now_ms.saturating_sub(u64::from(*idle_ms)),
-                ..Change::new(change::TOUCH, key)
+                ..FlowChange::new(change::TOUCH, key)
             })
             .collect();
         self.maps.apply.make(&changes);
@@ -360,7 +361,7 @@ impl FlowTable for XdpForwarder {
         let unchanged = versions.iter().zip(entries).filter(|((_, created_at, update), entry)| {
             entry.is_some_and(|entry| entry.is_young_version(*created_at, *update))
         });
-        let changes: Vec<Change> =
+        let changes: Vec<FlowChange> =
             unchanged.map(|(version, _)| of_version(change::RELEASE, version)).collect();
         self.maps.apply.make(&changes).into_iter().filter(|made| *made).count()
     }

@@ -7,7 +7,7 @@ use phalanx_flow::{FlowKey, Record, Upserted};
 use phalanx_forwarder::FlowTable as _;
 use phalanx_forwarder::engine::SourceIndex;
 
-use crate::abi::{Change, change};
+use crate::abi::{FlowChange, change};
 use crate::maps::now_ms;
 use crate::{XdpForwarder, lock};
 
@@ -76,7 +76,7 @@ impl XdpForwarder {
         let plan = self.engine.plan();
         let stored = records.iter().zip(results).filter(|(_, result)| **result == Upserted::Applied);
         let query = |record: &Record| {
-            Some(Change::of_source(change::IS_INDEXED, &plan.source_key(record)?, &record.key))
+            Some(FlowChange::of_source(change::IS_INDEXED, &plan.source_key(record)?, &record.key))
         };
         let (records, queries): (Vec<_>, Vec<_>) =
             stored.filter_map(|(record, _)| Some((record, query(record)?))).unzip();
@@ -107,7 +107,7 @@ impl XdpForwarder {
         }
         let mut changes = Vec::new();
         let next = self.maps.source_index.batch(scan.cursor, &mut |source, key| {
-            changes.push(Change::of_source(change::PRUNE_SOURCE, source, key));
+            changes.push(FlowChange::of_source(change::PRUNE_SOURCE, source, key));
         });
         let removed = self.maps.apply.make(&changes).into_iter().filter(|made| *made).count();
         scan.left += (changes.len() - removed) as u64;

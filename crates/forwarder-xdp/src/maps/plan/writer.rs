@@ -20,10 +20,10 @@ use phalanx_forwarder::{InstallError, NextHop, NextHops, Plan, PlanService, sour
 use crate::abi::{
     ASKS_FIREWALL, BY_DAEMON, Backend, BackendName, CACHE_FILL, CHECKS_REPLIES, CRC8_ROWS, FRONT, FailedKey,
     FrontService, HAS_BLOCKS, HAS_NAT_REPLIES, HAS_PICKS, HAS_PORT_RANGES, HAS_SOURCE, HAS_SOURCE_POOLS,
-    Header, HeaderExtension, Hop, MAX_BACKENDS, MAX_MACS, MAX_MEMBERS, Member, MemberKey, NEW_SUSPECT,
-    NO_BLOCK, NamedKey, REMAPPED, REPLICATES_SYN, ROW_BLOCKS, ROWS, SETTLED, SITE_MASK_SHIFT, SITE_SHIFT,
-    SOURCE_ADDRESSES, ServiceKey, ServiceValue, backend_key, ecmp_key, first_of_eight, front_index,
-    picks_key,
+    Header, HeaderExtension, MAX_BACKENDS, MAX_MACS, MAX_MEMBERS, MemberEntry, MemberKey, NEW_SUSPECT,
+    NO_BLOCK, NamedKey, REMAPPED, REPLICATES_SYN, ROW_BLOCKS, ROWS, ResolvedHop, SETTLED, SITE_MASK_SHIFT,
+    SITE_SHIFT, SOURCE_ADDRESSES, ServiceMapKey, ServiceValue, backend_key, ecmp_key, first_of_eight,
+    front_index, picks_key,
 };
 use crate::attach::egresses::Egresses;
 use crate::lock;
@@ -141,7 +141,7 @@ pub(crate) struct Writer {
     backends: [ArrayMirror<Backend>; 2],
     backend_names: [ArrayMirror<BackendName>; 2],
     by_short_name: [HashMirror<NamedKey, u32>; 2],
-    services: [HashMirror<ServiceKey, ServiceValue>; 2],
+    services: [HashMirror<ServiceMapKey, ServiceValue>; 2],
     port_ranges: TrieMirror<ServiceValue>,
     source_filter: SourceFilter,
     nat_replies: NatReplies,
@@ -530,7 +530,7 @@ impl Writer {
             if hop.interface == 0 && host.keep_hops {
                 hop = self.old_hop(maps, member.id.0, &address).map_err(refused("MEMBERS"))?;
             }
-            table.push(Member {
+            table.push(MemberEntry {
                 address,
                 id: member.id.0,
                 hop,
@@ -545,21 +545,21 @@ impl Writer {
         }
         // No row refers to a member slot after the last member. As a precaution, the next slot is marked as down.
         if table.len() < MAX_MEMBERS as usize {
-            table.push(Member { liveness: Liveness::Down as u8, ..Member::default() });
+            table.push(MemberEntry { liveness: Liveness::Down as u8, ..MemberEntry::default() });
         }
         let keys: Vec<u32> = (next * MAX_MEMBERS..).take(table.len()).collect();
         maps.members.put_all(&keys, &table).map_err(refused("MEMBERS"))
     }
 
     /// Returns a member's next hop in the active forwarding plan.
-    fn old_hop(&self, maps: &Maps, id: u32, address: &[u8; 16]) -> io::Result<Hop> {
+    fn old_hop(&self, maps: &Maps, id: u32, address: &[u8; 16]) -> io::Result<ResolvedHop> {
         let Some(slot) = maps.member_slots.get(&MemberKey { id, plan: self.active() })? else {
-            return Ok(Hop::default());
+            return Ok(ResolvedHop::default());
         };
         let old = maps.members.get(&(self.active() * MAX_MEMBERS + slot))?;
         Ok(old
             .filter(|old| old.address == *address)
-            .map(|old| Hop { group: 0, ..old.hop })
+            .map(|old| ResolvedHop { group: 0, ..old.hop })
             .unwrap_or_default())
     }
 
@@ -600,7 +600,7 @@ impl Writer {
                 None => block,
             };
             let (address, _) = octets(service.address);
-            let key = ServiceKey {
+            let key = ServiceMapKey {
                 address,
                 port_be: service.port.to_be_bytes(),
                 protocol: service.protocol,
@@ -635,7 +635,7 @@ impl Writer {
         }
         services.extend(plan.addresses().map(|address| {
             let key =
-                ServiceKey { address: octets(address).0, port_be: [0; 2], protocol: 0, plan: next as u8 };
+                ServiceMapKey { address: octets(address).0, port_be: [0; 2], protocol: 0, plan: next as u8 };
             (
                 key,
                 ServiceValue {
@@ -706,13 +706,13 @@ fn name_of(backend: &Backend) -> BackendId {
 fn write_groups(maps: &Maps, next_hops: &NextHops, plan: u32, egresses: &Egresses) -> io::Result<()> {
     const _: () = assert!(ecmp_key(0, NextHops::MAX_GROUPS as u8 + 1) <= crate::abi::ECMP_ENTRIES);
     let buckets = next_hops.groups.as_flattened().iter();
-    let buckets: Vec<Hop> = buckets.map(|next_hop| hop(Some(*next_hop), egresses)).collect();
+    let buckets: Vec<ResolvedHop> = buckets.map(|next_hop| hop(Some(*next_hop), egresses)).collect();
     let keys: Vec<u32> = (ecmp_key(plan, 1)..).take(buckets.len()).collect();
     maps.ecmp_groups.put_all(&keys, &buckets)
 }
 
-fn hop(next_hop: Option<NextHop>, egresses: &Egresses) -> Hop {
-    next_hop.map_or_else(Hop::default, |next_hop| Hop {
+fn hop(next_hop: Option<NextHop>, egresses: &Egresses) -> ResolvedHop {
+    next_hop.map_or_else(ResolvedHop::default, |next_hop| ResolvedHop {
         interface: next_hop.interface | if egresses.takes(&next_hop) { 0 } else { BY_DAEMON },
         mtu: next_hop.mtu,
         source_mac: next_hop.source_mac,

@@ -6,7 +6,7 @@
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{InfoBridge, InfoData, LinkAttribute, LinkInfo};
 
-use crate::link::link_message;
+use crate::rtnetlink::link::link_message;
 use crate::{Family, Link, Netlink, Result, stack};
 
 /// Returns whether all bridges of the calling thread's namespace pass a family's packets to netfilter, or `None` if

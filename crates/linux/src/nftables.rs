@@ -1,12 +1,17 @@
 //! Writes nftables tables that end with the process. The numbers are those of include/uapi/linux/netfilter/nf_tables.h.
 
+pub(crate) mod input_detour;
+pub(crate) mod input_filter;
+pub(crate) mod nat_exemptions;
+pub(crate) mod sender_filter;
+
 use std::io;
 use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST, NlasIterator};
 use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
 
-use crate::socket::{HEADER_BYTES, RECEIVE_BYTES};
+use crate::rtnetlink::socket::{HEADER_BYTES, RECEIVE_BYTES};
 use crate::{Error, Mac, Result};
 
 /// `NFT_TABLE_F_OWNER`, since Linux 5.12: the table ends with its socket, and `nft flush ruleset` skips it.

@@ -9,7 +9,7 @@ use netlink_packet_core::{
 };
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_GENERIC};
 
-use crate::socket::{HEADER_BYTES, RECEIVE_BYTES, REPLY_TIMEOUT, set_receive_timeout};
+use crate::rtnetlink::socket::{HEADER_BYTES, RECEIVE_BYTES, REPLY_TIMEOUT, set_receive_timeout};
 use crate::{Error, Result};
 
 /// The control family, which resolves family names to numbers: `GENL_ID_CTRL`, `CTRL_CMD_GETFAMILY`,

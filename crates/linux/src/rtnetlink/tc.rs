@@ -390,7 +390,7 @@ mod tests {
 
     #[test]
     fn encoding_matches_the_kernel_headers() {
-        let bytes = crate::socket::serialize(
+        let bytes = crate::rtnetlink::socket::serialize(
             RouteNetlinkMessage::NewTrafficFilter(filter_message(&example(), ingress())),
             0,
             1,

@@ -11,7 +11,7 @@ use netlink_packet_route::route::RouteProtocol;
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
 use netlink_packet_route::{IpProtocol, RouteNetlinkMessage};
 
-use crate::local_rule::{is_local_rule, lock_local_rule, priority_of};
+use crate::rtnetlink::local_rule::{is_local_rule, lock_local_rule, priority_of};
 use crate::{Family, LOCAL_TABLE, MAIN_TABLE, Netlink, Result};
 
 /// The protocol number that marks the rules of [`Netlink::route_local_address`]: "P" in ASCII.

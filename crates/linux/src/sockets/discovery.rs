@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use socket2::{Domain, SockFilter, Socket, Type};
 
-use crate::change_monitor::Waker;
 use crate::classic_bpf::{JEQ, LD_B_ABS, LD_W_ABS, RET};
-use crate::multicast_groups::Groups;
+use crate::rtnetlink::change_monitor::Waker;
+use crate::sockets::multicast_groups::Groups;
 use crate::{Family, Mac};
 
 /// A filter's return values: accept the whole packet, or reject it.

@@ -17,7 +17,7 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::RouteProtocol;
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
 
-use crate::output_table::{has_attributes_of, rule};
+use crate::rtnetlink::output_table::{has_attributes_of, rule};
 use crate::{Error, Family, LOCAL_TABLE, Netlink, Result};
 
 const OF_KERNEL: RuleAttribute = RuleAttribute::Protocol(RouteProtocol::Kernel);

@@ -5,7 +5,7 @@ use netlink_packet_route::link::{
     AfSpecInet, AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InetDevConf, LinkAttribute, LinkFlags,
 };
 
-use crate::link::link_message;
+use crate::rtnetlink::link::link_message;
 use crate::{Error, Netlink, Result};
 
 /// How an interface validates the source addresses of IPv4 packets: two of the sysctls in `net.ipv4.conf.NAME`.

@@ -13,7 +13,7 @@ use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::io::Errno;
 
-use crate::neighbour::{Neighbour, parse_notification};
+use crate::rtnetlink::neighbour::{Neighbour, parse_notification};
 use crate::{Error, Result};
 
 /// Multicast groups, include/uapi/linux/rtnetlink.h.
@@ -246,8 +246,9 @@ mod tests {
     use netlink_packet_route::RouteNetlinkMessage;
 
     use super::*;
-    use crate::neighbour::{Reachability, tests::message_of};
-    use crate::socket::serialize;
+    use crate::rtnetlink::neighbour::Reachability;
+    use crate::rtnetlink::neighbour::tests::message_of;
+    use crate::rtnetlink::socket::serialize;
 
     fn message(kind: u16, length: u32) -> Vec<u8> {
         let mut bytes = length.to_ne_bytes().to_vec();

@@ -2,6 +2,9 @@
 //!
 //! It listens for the seeds' hello frames, and pings the VIPs. Neither needs the cluster key or UDP, and both use packet
 //! sockets, which the host's firewall does not filter.
+//!
+//! The forwarders of all releases [reflect](Ping) a ping, and kernels do not. A host that has the VIP under keepalived is
+//! therefore not taken for a member.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,17 +16,12 @@ use anyhow::Context as _;
 use phalanx_config::{Config, Seed, ServiceSpec};
 use phalanx_flow::decide::Outcome;
 use phalanx_forwarder::Forwarder;
-use phalanx_linux::{
-    DiscoverySocket, EthernetSocket, Family, Link, Lookup, Netlink, ResolvedRoute, RouteKind,
-};
+use phalanx_linux::ping::{Ping, PingSocket};
+use phalanx_linux::{DiscoverySocket, Link, Lookup, Netlink, ResolvedRoute, RouteKind};
 use phalanx_membership::Sign;
 
 use crate::bgp_speaker::has_installed_default_route;
 use crate::l2_announcer::hello_frame::{self, Hello};
-
-mod ping;
-
-pub use ping::Ping;
 
 /// A round resolves the next hops, pings, and collects what has arrived. These are the waits after each of the first two
 /// steps. Several rounds fit into the default `cluster.bootstrap_wait`.
@@ -43,7 +41,7 @@ const PINGS_PER_VIP: usize = 4;
 
 /// The most frames read from a socket in a round, so that a flood cannot hold the thread.
 const FRAMES_AT_ONCE: usize = 1024;
-/// The headers of a ping and a hello fit into this many bytes.
+/// A hello fits into this many bytes.
 const FRAME_BYTES: usize = 128;
 
 /// Owns the thread that looks for signs. The thread ends within a round after this is dropped.
@@ -61,7 +59,6 @@ impl ClusterProbe {
         let hellos = DiscoverySocket::open().context("cannot open the ARP socket")?;
         // The filter passes hellos only if it selects an address.
         hellos.select(&BTreeSet::from([config.member.address]), hello_frame::MAGIC)?;
-        let open = |family| EthernetSocket::open_icmp(family).context("cannot open a packet socket");
         let mut worker = Worker {
             cluster: hello_frame::cluster_hash(&config.cluster.name),
             seeds: config.member.seeds.clone(),
@@ -75,7 +72,7 @@ impl ClusterProbe {
             forwarder,
             netlink: Netlink::open()?,
             hellos,
-            icmp: [open(Family::V4)?, open(Family::V6)?],
+            icmp: PingSocket::open().context("cannot open a packet socket")?,
         };
         let (sender, receiver) = mpsc::channel();
         std::thread::Builder::new()
@@ -99,8 +96,7 @@ struct Worker {
     forwarder: Arc<dyn Forwarder>,
     netlink: Netlink,
     hellos: DiscoverySocket,
-    /// The sockets for ICMP and ICMPv6.
-    icmp: [EthernetSocket; 2],
+    icmp: PingSocket,
 }
 
 impl Worker {
@@ -135,10 +131,10 @@ impl Worker {
         sleep(REPLY_TIME - OWN_REPLY_TIME);
 
         let (mut signs, mut routed) = (self.hello_signs(&links), Vec::new());
-        for frame in self.icmp_frames() {
+        for frame in self.icmp.receive(FRAMES_AT_ONCE).into_iter().flatten() {
             if let Some((ping, hop)) = pings.iter().find(|(ping, _)| ping.is_reflected_in(&frame)) {
                 let is_on_link = hop.gateway.is_none();
-                let sign = Sign::Answer { vip: ping.vip, is_on_link };
+                let sign = Sign::Answer { vip: ping.target(), is_on_link };
                 if is_on_link { &mut signs } else { &mut routed }.push(sign);
             }
         }
@@ -178,9 +174,8 @@ impl Worker {
             own.map(|own| own.address).find(|own| own.is_ipv6() == vip.is_ipv6() && *own != vip)
         })?;
         let ping = Ping::new(source, vip);
-        let frame = ping.frame(from, to)?;
         for _ in 0..PINGS_PER_VIP {
-            self.icmp[usize::from(vip.is_ipv6())].send(hop.index, &frame).ok()?;
+            self.icmp.send(&ping, hop.index, from, to).ok()?;
         }
         Some(ping)
     }
@@ -188,13 +183,6 @@ impl Worker {
     /// The number of pings and hand-off echoes that this host's forwarder has answered.
     fn answered_here(&self) -> u64 {
         self.forwarder.counters().outcome(Outcome::Echo)
-    }
-
-    fn icmp_frames(&self) -> impl Iterator<Item = Vec<u8>> {
-        self.icmp.iter().flat_map(|socket| {
-            std::iter::from_fn(|| Some(socket.receive(&mut [0; FRAME_BYTES]).ok()?.1.to_vec()))
-                .take(FRAMES_AT_ONCE)
-        })
     }
 
     /// Only the seeds' hellos count, because other clusters on the LAN may have the same name.
@@ -218,5 +206,34 @@ impl Worker {
             }
         }
         signs
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx_flow::encap::echo_reply;
+    use phalanx_flow::packet::{FrameBuf, Link, parse};
+    use phalanx_linux::Mac;
+
+    use super::*;
+
+    const ETHERNET_BYTES: usize = 14;
+
+    #[test]
+    fn only_a_forwarders_reply_is_recognized() {
+        for (source, vip, mark_at) in [("192.0.2.11", "192.0.2.100", 4), ("2001:db8::b", "2001:db8::64", 2)] {
+            let ping = Ping::new(source.parse().unwrap(), vip.parse().unwrap());
+            let request = ping.frame(Mac([2; 6]), Mac([4; 6])).unwrap();
+            assert!(!ping.is_reflected_in(&request), "a request that a router returns");
+
+            let mut reply = request.clone();
+            let packet = parse(&request[..], Link::Ethernet).unwrap();
+            echo_reply(&mut FrameBuf::new(&mut reply, 0, request.len()).unwrap(), &packet, None).unwrap();
+            assert!(ping.is_reflected_in(&reply), "{vip}");
+            assert!(!ping.is_reflected_in(&reply[..reply.len() - 4]));
+
+            reply[ETHERNET_BYTES + mark_at..][..2].fill(0);
+            assert!(!ping.is_reflected_in(&reply), "a kernel's reply");
+        }
     }
 }

@@ -42,7 +42,7 @@ pub use arp_budget::ArpBudget;
 pub use better_served::{AnycastHealth, BetterServed, WithdrawalDelay, without_local_backends};
 pub use bgp_speaker::BgpSpeaker;
 pub use client_link::ClientLink;
-pub use cluster_probe::{ClusterProbe, Ping};
+pub use cluster_probe::ClusterProbe;
 pub use fitness::{Fitness, StepDown, StepDownCause};
 pub use handicap::ClosedVips;
 pub use hooks::Hooks;

@@ -5,16 +5,13 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use phalanx_decisions::member::fitness::prober::{Pace, PingPath, Prober, Round};
-use phalanx_linux::{EthernetSocket, Family, Mac};
-
-use crate::Ping;
+use phalanx_linux::Mac;
+use phalanx_linux::ping::{Ping, PingSocket};
 
 /// The most frames read from a socket at once, so that a flood cannot hold the thread.
 const FRAMES_AT_ONCE: usize = 256;
 /// With this many frames, the socket may have overflowed, so that a missing reply proves nothing.
 const FLOOD_FRAMES: usize = 64;
-/// The headers of a ping fit into this many bytes.
-const FRAME_BYTES: usize = 128;
 
 /// How a ping gets to a VIP through a router.
 #[derive(Clone, Copy, Debug)]
@@ -42,19 +39,13 @@ pub struct Received {
 pub struct Pinger<K> {
     prober: Prober<K>,
     sent: Vec<(K, Ping)>,
-    ipv4: EthernetSocket,
-    ipv6: EthernetSocket,
+    socket: PingSocket,
 }
 
 impl<K: Copy + Ord> Pinger<K> {
     /// Opens the sockets.
     pub fn open(pace: Pace) -> io::Result<Self> {
-        Ok(Self {
-            prober: Prober::new(pace),
-            sent: Vec::new(),
-            ipv4: EthernetSocket::open_icmp(Family::V4)?,
-            ipv6: EthernetSocket::open_icmp(Family::V6)?,
-        })
+        Ok(Self { prober: Prober::new(pace), sent: Vec::new(), socket: PingSocket::open()? })
     }
 
     /// The results.
@@ -65,11 +56,9 @@ impl<K: Copy + Ord> Pinger<K> {
     /// Reads the replies. Call it before each round.
     pub fn receive(&mut self) -> Received {
         let mut received = Received::default();
-        for socket in [&self.ipv4, &self.ipv6] {
-            let before = received.frames.len();
-            let receive = || Some(socket.receive(&mut [0; FRAME_BYTES]).ok()?.1.to_vec());
-            received.frames.extend(std::iter::from_fn(receive).take(FRAMES_AT_ONCE));
-            received.is_flood |= received.frames.len() - before >= FLOOD_FRAMES;
+        for frames in self.socket.receive(FRAMES_AT_ONCE) {
+            received.is_flood |= frames.len() >= FLOOD_FRAMES;
+            received.frames.extend(frames);
         }
         for (key, ping) in &self.sent {
             if received.frames.iter().any(|frame| ping.is_answered_in(frame)) {
@@ -94,8 +83,7 @@ impl<K: Copy + Ord> Pinger<K> {
         for key in &round.to_ping {
             let Some(PingRoute { index, own, router, vip }) = route(key) else { continue };
             let ping = Ping::new(own.0, vip);
-            let socket = if vip.is_ipv4() { &self.ipv4 } else { &self.ipv6 };
-            if ping.frame(own.1, router).is_some_and(|frame| socket.send(index, &frame).is_ok()) {
+            if self.socket.send(&ping, index, own.1, router).is_ok() {
                 self.sent.push((*key, ping));
             }
         }

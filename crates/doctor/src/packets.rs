@@ -3,8 +3,10 @@
 use std::net::IpAddr;
 
 use phalanx_flow::key::UDP;
-pub(crate) use phalanx_host::ip_packet::header_bytes;
-use phalanx_host::ip_packet::{self, echo_reply_body, echo_request, icmp_of};
+use phalanx_linux::Family;
+pub(crate) use phalanx_linux::ip_packet::header_bytes;
+use phalanx_linux::ip_packet::{self, icmp_of};
+use phalanx_linux::ping::{echo_reply_body, echo_request};
 
 /// The data of a ping, which its reply repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +27,7 @@ impl Label {
         let ([a, b, c, d], [t, u], [s, z]) =
             (self.token.to_be_bytes(), self.target.to_be_bytes(), self.size.to_be_bytes());
         let length = usize::from(self.size).saturating_sub(header_bytes(to.is_ipv6()));
-        echo_request(to.is_ipv6(), &[a, b, t, u, a, b, c, d, t, u, s, z], length)
+        echo_request(Family::of(to), &[a, b, t, u, a, b, c, d, t, u, s, z], length)
     }
 
     /// Builds the IP packet of a request.
@@ -36,7 +38,8 @@ impl Label {
     /// Returns the label of an echo reply, given as an IP packet without options.
     pub(crate) fn of_reply(packet: &[u8]) -> Option<Self> {
         let is_ipv6 = packet.first()? >> 4 == 6;
-        let body = echo_reply_body(is_ipv6, packet.get(header_bytes(is_ipv6)..)?)?;
+        let family = if is_ipv6 { Family::V6 } else { Family::V4 };
+        let body = echo_reply_body(family, packet.get(header_bytes(is_ipv6)..)?)?;
         let &[a, b, c, d, t, u, s, z] = body.get(4..)?.first_chunk()?;
         Some(Self {
             token: u32::from_be_bytes([a, b, c, d]),

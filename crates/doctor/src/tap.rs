@@ -2,19 +2,18 @@
 
 use std::io::{self, Read as _};
 use std::net::IpAddr;
+use std::os::fd::OwnedFd;
 
 use phalanx_flow::key::{ICMP, ICMPV6, TCP, UDP};
-use phalanx_linux::classic_bpf::{JEQ, LD_B_ABS, LD_H_ABS, LD_W_ABS, RET};
-use socket2::{Domain, Protocol, SockFilter, Socket, Type};
+use phalanx_linux::classic_bpf::{JEQ, LD_B_ABS, LD_H_ABS, LD_W_ABS, RET, instruction};
+use phalanx_linux::{BpfInstruction, Framing, PacketSocket, attach_filter};
+use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::packets::{Label, header_bytes};
 use crate::rounds::PACKETS_AT_ONCE;
 
 /// The captured bytes of a packet, which cover its headers and a [`Label`].
 const CAPTURE_BYTES: usize = 64;
-
-/// A socket option of include/uapi/linux/if_packet.h.
-const PACKET_IGNORE_OUTGOING: libc::c_int = 23;
 
 /// The conditions that a packet without IP options must meet.
 #[derive(Clone, Debug)]
@@ -80,23 +79,23 @@ impl Selector {
         self
     }
 
-    fn filter(&self) -> Vec<SockFilter> {
+    fn filter(&self) -> Vec<BpfInstruction> {
         let mut filter = Vec::new();
         for &(load, offset, value) in &self.conditions {
             // A raw IPv6 socket gets no IP header, but a filter can still address it (include/uapi/linux/filter.h).
-            filter.push(SockFilter::new(load, 0, 0, libc::SKF_NET_OFF.cast_unsigned() + offset));
-            filter.extend([SockFilter::new(JEQ, 1, 0, value), SockFilter::new(RET, 0, 0, 0)]);
+            filter.push(instruction(load, 0, 0, libc::SKF_NET_OFF.cast_unsigned() + offset));
+            filter.extend([instruction(JEQ, 1, 0, value), instruction(RET, 0, 0, 0)]);
         }
         if let Some(index) = self.interface {
-            filter.push(SockFilter::new(
+            filter.push(instruction(
                 LD_W_ABS,
                 0,
                 0,
                 (libc::SKF_AD_OFF + libc::SKF_AD_IFINDEX).cast_unsigned(),
             ));
-            filter.extend([SockFilter::new(JEQ, 1, 0, index), SockFilter::new(RET, 0, 0, 0)]);
+            filter.extend([instruction(JEQ, 1, 0, index), instruction(RET, 0, 0, 0)]);
         }
-        filter.push(SockFilter::new(RET, 0, 0, CAPTURE_BYTES as u32));
+        filter.push(instruction(RET, 0, 0, CAPTURE_BYTES as u32));
         filter
     }
 }
@@ -109,20 +108,22 @@ impl Tap {
     /// Receives on all interfaces, before routing and the firewall (packet(7)).
     pub(crate) fn before_firewall(selector: &Selector) -> io::Result<Self> {
         let ethertype = if selector.is_ipv6 { libc::ETH_P_IPV6 } else { libc::ETH_P_IP } as u16;
-        Self::open(Domain::PACKET, Type::DGRAM, ethertype.to_be().into(), selector)
+        Self::with_filter(PacketSocket::listen(Framing::Payload, ethertype)?, selector)
     }
 
     /// Receives on all interfaces and on the ports of bridges, before their tc programs.
     pub(crate) fn before_forwarder(selector: &Selector) -> io::Result<Self> {
-        let tap = Self::open(Domain::PACKET, Type::DGRAM, (libc::ETH_P_ALL as u16).to_be().into(), selector)?;
-        phalanx_linux::set_option(&tap.0, libc::SOL_PACKET, PACKET_IGNORE_OUTGOING, &1_i32)?;
+        let tap =
+            Self::with_filter(PacketSocket::listen(Framing::Payload, libc::ETH_P_ALL as u16)?, selector)?;
+        phalanx_linux::set_option(&tap.0, libc::SOL_PACKET, libc::PACKET_IGNORE_OUTGOING, &1_i32)?;
         Ok(tap)
     }
 
     /// Receives what the firewall lets through to local sockets (raw(7)).
     pub(crate) fn after_firewall(selector: &Selector) -> io::Result<Self> {
         let domain = if selector.is_ipv6 { Domain::IPV6 } else { Domain::IPV4 };
-        Self::open(domain, Type::RAW, selector.protocol.into(), selector)
+        let protocol = Protocol::from(i32::from(selector.protocol));
+        Self::with_filter(Socket::new(domain, Type::RAW.nonblocking(), Some(protocol))?, selector)
     }
 
     /// Returns true if a packet is waiting.
@@ -140,12 +141,12 @@ impl Tap {
         std::iter::from_fn(read).take(PACKETS_AT_ONCE)
     }
 
-    fn open(domain: Domain, kind: Type, protocol: i32, selector: &Selector) -> io::Result<Self> {
-        let socket = Socket::new(domain, kind.nonblocking(), Some(Protocol::from(protocol)))?;
+    fn with_filter(socket: impl Into<OwnedFd>, selector: &Selector) -> io::Result<Self> {
+        let socket = Socket::from(socket.into());
         // Packets arrive unfiltered until a filter is attached, so they are discarded first.
-        socket.attach_filter(&[SockFilter::new(RET, 0, 0, 0)])?;
+        attach_filter(&socket, &[instruction(RET, 0, 0, 0)])?;
         while (&socket).read(&mut [0]).is_ok() {}
-        socket.attach_filter(&selector.filter())?;
+        attach_filter(&socket, &selector.filter())?;
         Ok(Self(socket))
     }
 }

@@ -6,17 +6,15 @@
 
 use std::io;
 use std::num::NonZeroUsize;
-use std::os::fd::OwnedFd;
 use std::sync::{Arc, mpsc};
 
 use phalanx_forwarder::{FaultCause, InterfaceFault};
-use phalanx_linux::{Link, Netlink, switch_lro_off_below};
+use phalanx_linux::{Link, Netlink, PacketSocket, switch_lro_off_below};
 use rustix::net::sockopt::socket_recv_buffer_size;
 
 use crate::error::StartError;
 use crate::filter::Selection;
 use crate::filter::ingress::Ingress;
-use crate::packet_socket;
 use crate::receive::{QUEUE_BYTES, Receiver};
 
 /// The minimum MTU of an interface, which is that of IPv6 (RFC 8200 §5).
@@ -35,7 +33,7 @@ struct Interface {
     /// The index of the interface that the sockets are bound to.
     index: u32,
     /// One socket per thread.
-    sockets: Vec<Arc<OwnedFd>>,
+    sockets: Vec<Arc<PacketSocket>>,
 }
 
 /// All ingress interfaces, in the order of the configuration. Each thread's sockets have the same order.
@@ -76,7 +74,7 @@ impl Interfaces {
     }
 
     /// All sockets.
-    pub(crate) fn sockets(&self) -> Vec<Arc<OwnedFd>> {
+    pub(crate) fn sockets(&self) -> Vec<Arc<PacketSocket>> {
         self.all.iter().flat_map(|interface| &interface.sockets).cloned().collect()
     }
 
@@ -160,7 +158,7 @@ impl Interfaces {
         let is_bound = self.all[position]
             .sockets
             .iter()
-            .all(|socket| packet_socket::interface_of(socket) == Some(link.index));
+            .all(|socket| socket.bound_address().is_some_and(|address| address.interface() == link.index));
         if !is_bound {
             self.rebind(position, &link, ingress, selection).map_err(to_fault)?;
             tracing::info!(
@@ -211,7 +209,7 @@ fn open_receivers(
     };
     let receivers = (0..threads).map(open).collect::<Result<Vec<_>, _>>()?;
     let sockets = sockets_of(&receivers);
-    packet_socket::fan_out(&sockets)
+    PacketSocket::fan_out(&sockets)
         .map_err(|error| StartError::system(format!("set up packet fanout on {}", link.name), error))?;
     if let Some(Ok(granted)) = sockets.first().map(socket_recv_buffer_size)
         && granted / 2 < QUEUE_BYTES
@@ -226,7 +224,7 @@ fn open_receivers(
     Ok(receivers)
 }
 
-fn sockets_of(receivers: &[Receiver]) -> Vec<Arc<OwnedFd>> {
+fn sockets_of(receivers: &[Receiver]) -> Vec<Arc<PacketSocket>> {
     receivers.iter().map(|receiver| Arc::clone(&receiver.socket)).collect()
 }
 

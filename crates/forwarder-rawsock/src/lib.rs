@@ -12,7 +12,6 @@ mod filter;
 mod firewall;
 mod interfaces;
 mod offloads;
-mod packet_socket;
 mod receive;
 mod transmit;
 mod worker;
@@ -243,7 +242,7 @@ impl Reception {
 
     fn attach(&self, selection: &Selection) -> io::Result<()> {
         let program = selection.socket_program();
-        self.interfaces.sockets().iter().try_for_each(|socket| packet_socket::attach_filter(socket, &program))
+        self.interfaces.sockets().iter().try_for_each(|socket| receive::attach_filter(socket, &program))
     }
 
     fn set_drop(&mut self, selection: &Selection) -> io::Result<()> {

@@ -13,21 +13,20 @@ mod queue;
 mod ring;
 
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::Duration;
 
 use phalanx_forwarder::Drop as Reason;
 use phalanx_forwarder::counters::SharedCounters;
 use phalanx_forwarder::engine::{GROUP, Prefetcher};
-use phalanx_linux::BpfInstruction;
+use phalanx_linux::{BpfInstruction, Framing, PacketSocket};
 use rustix::net::sockopt::socket_error;
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
 pub(crate) use self::frame::Received;
 pub(crate) use self::queue::Buffers;
 use self::ring::Ring;
-use crate::packet_socket::{self, set_option};
 
 /// The most frames in a batch. They share one reading of the forwarding plan, clock and lease.
 pub(crate) const BATCH: usize = 64;
@@ -43,7 +42,7 @@ pub(crate) const QUEUE_BYTES: usize = 8 << 20;
 #[derive(Debug)]
 pub(crate) struct Receiver {
     pub(crate) interface: u32,
-    pub(crate) socket: Arc<OwnedFd>,
+    pub(crate) socket: Arc<PacketSocket>,
     ring: Option<Ring>,
     /// Whether the ring has delivered a frame since the drops were last collected.
     has_delivered: bool,
@@ -52,18 +51,18 @@ pub(crate) struct Receiver {
 impl Receiver {
     /// Opens a socket that receives the frames that `filter` accepts. With `ring_bytes` 0 it has no ring.
     pub(crate) fn open(interface: u32, ring_bytes: usize, filter: &[BpfInstruction]) -> io::Result<Self> {
-        let socket = packet_socket::open()?;
-        set_option(&socket, libc::PACKET_VNET_HDR, &1_i32).map_err(|error| {
+        let socket = PacketSocket::open(Framing::WholeFrame)?;
+        socket.set_option(libc::PACKET_VNET_HDR, &1_i32).map_err(|error| {
             io::Error::other(format!(
                 "cannot enable PACKET_VNET_HDR, which reports GRO and checksum offload state: {error}"
             ))
         })?;
-        set_option(&socket, libc::PACKET_AUXDATA, &1_i32)?;
-        set_option(&socket, libc::PACKET_IGNORE_OUTGOING, &1_i32)?;
+        socket.set_option(libc::PACKET_AUXDATA, &1_i32)?;
+        socket.set_option(libc::PACKET_IGNORE_OUTGOING, &1_i32)?;
         phalanx_linux::set_receive_buffer(&socket, QUEUE_BYTES as libc::c_int)?;
-        packet_socket::attach_filter(&socket, filter)?;
+        attach_filter(&socket, filter)?;
         let ring = if ring_bytes > 0 { Some(Ring::create(&socket, ring_bytes)?) } else { None };
-        packet_socket::bind(&socket, interface, libc::ETH_P_ALL as u16)?;
+        socket.bind(interface, libc::ETH_P_ALL as u16)?;
         Ok(Self { interface, socket: Arc::new(socket), ring, has_delivered: false })
     }
 
@@ -105,7 +104,7 @@ impl Receiver {
     /// kernels then leave its slot set in `rx_owner_map`, and drop every later frame too (`tpacket_rcv` in
     /// net/packet/af_packet.c). A new ring would stall at the next such frame, but the queue only skips it.
     pub(crate) fn collect_drops(&mut self, counters: &SharedCounters) {
-        let drops = packet_socket::take_drops(&self.socket);
+        let drops = self.socket.take_drops();
         counters.add_drops(Reason::RingFull, drops);
         let has_delivered = std::mem::take(&mut self.has_delivered);
         // A ring that was empty all the time cannot have overflowed.
@@ -123,6 +122,19 @@ impl Receiver {
             ),
         }
     }
+}
+
+/// Atomically replaces the socket's filter. If the filter is too large, the error has the remedy.
+pub(crate) fn attach_filter(socket: &impl AsRawFd, program: &[BpfInstruction]) -> io::Result<()> {
+    phalanx_linux::attach_filter(socket, program).map_err(|error| {
+        if error.kind() != io::ErrorKind::OutOfMemory {
+            return error;
+        }
+        io::Error::new(
+            error.kind(),
+            format!("not enough socket memory for the filter; raise net.core.optmem_max: {error}"),
+        )
+    })
 }
 
 /// Frames that the thread owns until it drops the batch.
@@ -149,7 +161,7 @@ impl Batch<'_> {
                 let header = ring.header(self.len - 1)?;
                 Timespec { tv_sec: header.tp_sec.into(), tv_nsec: header.tp_nsec.into() }
             }
-            None => packet_socket::last_arrival(&self.receiver.socket)?,
+            None => self.receiver.socket.last_arrival()?,
         };
         // The difference is negative if the system's clock was set back.
         clock_gettime(ClockId::Realtime).checked_sub(arrival)?.try_into().ok()

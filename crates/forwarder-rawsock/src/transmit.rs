@@ -7,7 +7,7 @@
 //! On an interface without Ethernet headers (a TUN device or a tunnel), the header is removed before sending.
 
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,8 +16,7 @@ use phalanx_forwarder::Drop as Reason;
 use phalanx_forwarder::counters::SharedCounters;
 use phalanx_forwarder::engine::Engine;
 use phalanx_forwarder::rewrite::{Merged, Offload};
-
-use crate::packet_socket;
+use phalanx_linux::{Framing, LinkAddress, PacketSocket};
 
 /// The most frames per system call. Larger batches gain nothing, and delay their first frames.
 const BATCH: usize = 64;
@@ -57,16 +56,16 @@ struct Egress {
 /// Frames that wait to be sent on one interface.
 struct Queue {
     /// The socket for plain frames.
-    plain: OwnedFd,
+    plain: PacketSocket,
     /// The socket for frames with a virtio header.
-    with_vnet_header: OwnedFd,
+    with_vnet_header: PacketSocket,
     /// Whether the queued frames have virtio headers.
     has_headers: bool,
     /// Whether the interface's packets have no Ethernet header.
     is_bare: bool,
     /// The destination addresses for IPv4 and IPv6, which give the kernel the protocol of a packet without an Ethernet
     /// header.
-    addresses: Box<[libc::sockaddr_ll; 2]>,
+    addresses: Box<[LinkAddress; 2]>,
     /// Whether the sockets' interface has been removed.
     is_lost: bool,
     /// The memory of each queued frame, including its virtio header.
@@ -171,7 +170,7 @@ impl Egress {
             // An entry whose retry is not due yet was tried recently, so it is still in use.
             (Some(retry), _) => retry <= now,
             // No send fails if the next hops leave an interface as soon as it is removed.
-            (None, Some(queue)) => queue.waiting == 0 && packet_socket::interface_of(&queue.plain).is_none(),
+            (None, Some(queue)) => queue.waiting == 0 && queue.plain.bound_address().is_none(),
             (None, None) => true,
         }
     }
@@ -219,13 +218,18 @@ fn without_ethernet(offload: Offload) -> Offload {
 }
 
 /// Opens a send-only packet socket, with or without virtio headers.
-fn sender(has_headers: bool) -> io::Result<OwnedFd> {
-    let socket = packet_socket::open()?;
-    packet_socket::set_option(&socket, libc::PACKET_VNET_HDR, &i32::from(has_headers))?;
+fn sender(has_headers: bool) -> io::Result<PacketSocket> {
+    let socket = PacketSocket::open(Framing::WholeFrame)?;
+    socket.set_option(libc::PACKET_VNET_HDR, &i32::from(has_headers))?;
     phalanx_linux::set_send_buffer(&socket, SEND_BUFFER_BYTES)?;
     let timeout = libc::timeval { tv_sec: 0, tv_usec: libc::suseconds_t::from(SEND_TIMEOUT.subsec_micros()) };
     phalanx_linux::set_option(&socket, libc::SOL_SOCKET, libc::SO_SNDTIMEO, &timeout)?;
     Ok(socket)
+}
+
+/// The destination addresses of IPv4 and IPv6 packets on an interface.
+fn destinations(interface: u32) -> [LinkAddress; 2] {
+    [libc::ETH_P_IP, libc::ETH_P_IPV6].map(|ethertype| LinkAddress::new(interface, ethertype as u16))
 }
 
 impl Queue {
@@ -240,8 +244,7 @@ impl Queue {
             message.msg_hdr.msg_iovlen = 1;
         }
         let arena = vec![0; ARENA_BYTES].into_boxed_slice();
-        // SAFETY: all-zero is a valid `sockaddr_ll`.
-        let addresses = Box::new(unsafe { std::mem::zeroed() });
+        let addresses = Box::new(destinations(interface));
         let mut queue = Self {
             plain,
             with_vnet_header,
@@ -262,15 +265,11 @@ impl Queue {
     /// Binds or rebinds the sockets to an interface.
     fn bind(&mut self, interface: u32) -> io::Result<()> {
         for socket in [&self.plain, &self.with_vnet_header] {
-            packet_socket::bind(socket, interface, 0)?;
+            socket.bind(interface, 0)?;
         }
-        self.is_bare = !packet_socket::is_ethernet(&self.plain);
+        self.is_bare = !self.plain.bound_address().is_some_and(|address| address.is_ethernet());
         self.is_lost = false;
-        for (address, protocol) in self.addresses.iter_mut().zip([libc::ETH_P_IP, libc::ETH_P_IPV6]) {
-            address.sll_family = libc::AF_PACKET as u16;
-            address.sll_protocol = (protocol as u16).to_be();
-            address.sll_ifindex = interface.cast_signed();
-        }
+        *self.addresses = destinations(interface);
         Ok(())
     }
 
@@ -292,8 +291,8 @@ impl Queue {
         }
         let (name, name_length) = match family {
             Family::InHeader => (std::ptr::null_mut(), 0),
-            Family::V4 => (&raw mut self.addresses[0], size_of::<libc::sockaddr_ll>()),
-            Family::V6 => (&raw mut self.addresses[1], size_of::<libc::sockaddr_ll>()),
+            Family::V4 => (&raw mut self.addresses[0], size_of::<LinkAddress>()),
+            Family::V6 => (&raw mut self.addresses[1], size_of::<LinkAddress>()),
         };
         let header = &mut self.messages[self.waiting].msg_hdr;
         (header.msg_name, header.msg_namelen) = (name.cast(), name_length as libc::socklen_t);

@@ -6,7 +6,7 @@
 use std::io;
 use std::sync::Arc;
 
-use socket2::Socket;
+use phalanx_linux::PacketSocket;
 use tokio::io::unix::AsyncFd;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
@@ -24,7 +24,7 @@ pub(super) struct CheckThread {
 
 impl CheckThread {
     /// Starts the thread, in the caller's network namespace. It delivers the packets from `sockets` to `ports`.
-    pub(super) fn start(sockets: Vec<Socket>, ports: Arc<Ports>) -> io::Result<Self> {
+    pub(super) fn start(sockets: Vec<PacketSocket>, ports: Arc<Ports>) -> io::Result<Self> {
         let (stop, stopped) = oneshot::channel();
         let (report, started) = std::sync::mpsc::channel();
         // The thread builds the runtime itself, because the caller's async context must not drop one.
@@ -55,11 +55,11 @@ impl Drop for CheckThread {
     }
 }
 
-fn receiving_runtime(sockets: Vec<Socket>, ports: &Arc<Ports>) -> io::Result<Runtime> {
+fn receiving_runtime(sockets: Vec<PacketSocket>, ports: &Arc<Ports>) -> io::Result<Runtime> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     for socket in sockets {
         let _context = runtime.enter();
-        // SAFETY: a `Socket` keeps the same descriptor open until it is dropped, and the `AsyncFd` owns the socket.
+        // SAFETY: a `PacketSocket` keeps the same descriptor open until it is dropped, and the `AsyncFd` owns the socket.
         let socket = unsafe { AsyncFd::register(socket) }?;
         runtime.spawn(tap::receive_replies(socket, Arc::clone(ports)));
     }

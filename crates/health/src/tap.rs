@@ -8,9 +8,9 @@ use std::io;
 use std::sync::Arc;
 
 use phalanx_linux::classic_bpf::{
-    JEQ, JGE, JSET, JUMP, LD_B_ABS, LD_B_IND, LD_H_ABS, LD_H_IND, LDX_MSH, RET,
+    JEQ, JGE, JSET, JUMP, LD_B_ABS, LD_B_IND, LD_H_ABS, LD_H_IND, LDX_MSH, RET, instruction,
 };
-use socket2::{Domain, SockAddr, SockFilter, Socket, Type};
+use phalanx_linux::{Framing, PacketSocket, attach_filter, set_receive_buffer};
 use tokio::io::unix::AsyncFd;
 
 use super::FIRST_PORT;
@@ -21,7 +21,7 @@ const PACKET_BYTES: usize = 16 << 10;
 
 /// The receive buffer, in bytes. The default holds fewer replies than a few batches of checks bring, and after a stall
 /// many batches start at once. The kernel allocates only what is queued.
-const RECEIVE_BUFFER: usize = 8 << 20;
+const RECEIVE_BUFFER: libc::c_int = 8 << 20;
 
 const TCP: u32 = phalanx_flow::key::TCP as u32;
 const UDP: u32 = phalanx_flow::key::UDP as u32;
@@ -29,7 +29,7 @@ const ICMP: u32 = phalanx_flow::key::ICMP as u32;
 const ICMPV6: u32 = phalanx_flow::key::ICMPV6 as u32;
 
 /// Opens one packet socket for IPv4 and one for IPv6.
-pub(super) fn open() -> io::Result<Vec<Socket>> {
+pub(super) fn open() -> io::Result<Vec<PacketSocket>> {
     let [v4, v6] = filters();
     Ok(vec![listen(libc::ETH_P_IP, &v4)?, listen(libc::ETH_P_IPV6, &v6)?])
 }
@@ -72,37 +72,18 @@ fn filters() -> [Vec<Instruction>; 2] {
     [v4, v6]
 }
 
-fn listen(protocol: i32, filter: &[Instruction]) -> io::Result<Socket> {
-    let filter: Vec<SockFilter> =
-        filter.iter().map(|&(code, jt, jf, k)| SockFilter::new(code, jt, jf, k)).collect();
-    // With protocol 0 the socket receives nothing until it is bound. `SOCK_DGRAM` makes the kernel strip the link
-    // header.
-    let socket = Socket::new(Domain::PACKET, Type::DGRAM, None)?;
-    socket.attach_filter(&filter)?;
-    socket.set_nonblocking(true)?;
-    // Only a process with CAP_NET_ADMIN in the initial user namespace may exceed `net.core.rmem_max`.
-    if rustix::net::sockopt::set_socket_recv_buffer_size_force(&socket, RECEIVE_BUFFER).is_err() {
-        socket.set_recv_buffer_size(RECEIVE_BUFFER)?;
-    }
-    // SAFETY: the storage is zeroed, which is a valid `sockaddr_ll`, and the closure sets the family and the matching
-    // length.
-    let ((), address) = unsafe {
-        SockAddr::try_init(|storage, length| {
-            let address = storage.cast::<libc::sockaddr_ll>();
-            (*address).sll_family = libc::AF_PACKET as libc::sa_family_t;
-            // The interface index stays 0, which means all interfaces, including those added later.
-            (*address).sll_protocol = (protocol as u16).to_be();
-            *length = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
-            Ok(())
-        })?
-    };
-    socket.bind(&address)?;
+fn listen(protocol: i32, filter: &[Instruction]) -> io::Result<PacketSocket> {
+    let filter: Vec<_> = filter.iter().map(|&(code, jt, jf, k)| instruction(code, jt, jf, k)).collect();
+    let socket = PacketSocket::open_nonblocking(Framing::Payload)?;
+    attach_filter(&socket, &filter)?;
+    set_receive_buffer(&socket, RECEIVE_BUFFER)?;
+    socket.bind(PacketSocket::ALL_INTERFACES, protocol as u16)?;
     Ok(socket)
 }
 
 /// Delivers each captured packet to its connection. Cancel-safe: a packet is delivered as soon as it is read.
-pub(super) async fn receive_replies(socket: AsyncFd<Socket>, ports: Arc<Ports>) {
-    let mut packet = vec![0; PACKET_BYTES];
+pub(super) async fn receive_replies(socket: AsyncFd<PacketSocket>, ports: Arc<Ports>) {
+    let mut buffer = vec![0; PACKET_BYTES];
     loop {
         let mut ready = match socket.readable().await {
             Ok(ready) => ready,
@@ -112,8 +93,8 @@ pub(super) async fn receive_replies(socket: AsyncFd<Socket>, ports: Arc<Ports>) 
             }
         };
         // Ignore errors: the socket reports one each time an interface goes down.
-        if let Ok(Ok(length)) = ready.try_io(|socket| io::Read::read(&mut socket.get_ref(), &mut packet)) {
-            ports.deliver(packet.get(..length).unwrap_or_default());
+        if let Ok(Ok((_, packet))) = ready.try_io(|socket| socket.get_ref().receive(&mut buffer)) {
+            ports.deliver(packet);
         }
     }
 }

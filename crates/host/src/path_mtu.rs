@@ -12,10 +12,9 @@ mod ping;
 
 use std::io;
 use std::net::{IpAddr, UdpSocket};
-use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-use phalanx_linux::set_option;
+use phalanx_linux::{int_option, set_option};
 
 /// Probes are sent to the discard port (RFC 863), where they disturb no application.
 const DISCARD: u16 = 9;
@@ -42,18 +41,8 @@ pub fn probe(source: IpAddr, destination: IpAddr, size: u16) -> io::Result<u32> 
     let _ = socket.send(&payload);
     std::thread::sleep(WAIT);
     let _ = socket.send(&payload);
-    let path = option(&socket, level, mtu)?;
+    let path = int_option(&socket, level, mtu)?;
     Ok(u32::try_from(path).unwrap_or(0))
-}
-
-fn option(socket: &impl AsRawFd, level: i32, name: i32) -> io::Result<i32> {
-    let mut value = 0_i32;
-    let mut length = size_of::<i32>() as u32;
-    // SAFETY: the descriptor is open for as long as `socket` is borrowed, and the kernel writes at most `length` bytes to `value`.
-    let status = unsafe {
-        libc::getsockopt(socket.as_raw_fd(), level, name, (&raw mut value).cast(), &raw mut length)
-    };
-    if status == 0 { Ok(value) } else { Err(io::Error::last_os_error()) }
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@
 //! method changes a segment's sequence and acknowledgement numbers, so they identify a reset although NAT changes its addresses.
 
 use std::collections::BTreeSet;
-use std::io::Read as _;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,8 +11,8 @@ use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
 use anyhow::{Context as _, Result};
-use phalanx_linux::classic_bpf::{JEQ, JGE, JSET, LD_B_ABS, LD_W_ABS, RET};
-use socket2::{Domain, Protocol, SockFilter, Socket, Type};
+use phalanx_linux::classic_bpf::{JEQ, JGE, JSET, LD_B_ABS, LD_W_ABS, PACKET_TYPE, RET, instruction};
+use phalanx_linux::{Framing, PacketSocket, attach_filter};
 
 use crate::netns::Netns;
 use crate::network::{Host, World};
@@ -57,8 +56,8 @@ pub(crate) struct ResetLog(Arc<Mutex<Captures>>);
 
 #[derive(Debug)]
 struct Captures {
-    clients: Vec<Socket>,
-    hosts: Vec<(Sender, Socket)>,
+    clients: Vec<PacketSocket>,
+    hosts: Vec<(Sender, PacketSocket)>,
     /// The resets that have left a host within [`IN_FLIGHT`].
     sent: Vec<(Instant, Sender, Numbers)>,
     received: Vec<Received>,
@@ -154,37 +153,39 @@ fn lock(captures: &Mutex<Captures>) -> MutexGuard<'_, Captures> {
 }
 
 /// Opens a socket for the resets of one direction, on all interfaces of a host.
-fn capture(host: &Netns, packet_type: u8) -> Result<Socket> {
-    let all = Protocol::from(i32::from((libc::ETH_P_ALL as u16).to_be()));
+fn capture(host: &Netns, packet_type: u8) -> Result<PacketSocket> {
     let socket = host
-        .enter(|| Socket::new(Domain::PACKET, Type::DGRAM.nonblocking(), Some(all)))?
+        .enter(|| PacketSocket::listen(Framing::Payload, libc::ETH_P_ALL as u16))?
         .context("cannot capture resets")?;
     let tcp = libc::IPPROTO_TCP as u32;
-    socket.attach_filter(&[
-        SockFilter::new(LD_W_ABS, 0, 0, (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE) as u32),
-        SockFilter::new(JEQ, 0, 11, packet_type.into()),
-        // The first byte begins with the IP version.
-        SockFilter::new(LD_B_ABS, 0, 0, 0),
-        SockFilter::new(JGE, 4, 0, 0x60),
-        SockFilter::new(LD_B_ABS, 0, 0, 9),
-        SockFilter::new(JEQ, 0, 7, tcp),
-        SockFilter::new(LD_B_ABS, 0, 0, (IPV4_HEADER + TCP_FLAGS) as u32),
-        SockFilter::new(JSET, 4, 5, RST),
-        SockFilter::new(LD_B_ABS, 0, 0, 6),
-        SockFilter::new(JEQ, 0, 3, tcp),
-        SockFilter::new(LD_B_ABS, 0, 0, (IPV6_HEADER + TCP_FLAGS) as u32),
-        SockFilter::new(JSET, 0, 1, RST),
-        SockFilter::new(RET, 0, 0, u32::MAX),
-        SockFilter::new(RET, 0, 0, 0),
-    ])?;
+    attach_filter(
+        &socket,
+        &[
+            instruction(LD_W_ABS, 0, 0, PACKET_TYPE),
+            instruction(JEQ, 0, 11, packet_type.into()),
+            // The first byte begins with the IP version.
+            instruction(LD_B_ABS, 0, 0, 0),
+            instruction(JGE, 4, 0, 0x60),
+            instruction(LD_B_ABS, 0, 0, 9),
+            instruction(JEQ, 0, 7, tcp),
+            instruction(LD_B_ABS, 0, 0, (IPV4_HEADER + TCP_FLAGS) as u32),
+            instruction(JSET, 4, 5, RST),
+            instruction(LD_B_ABS, 0, 0, 6),
+            instruction(JEQ, 0, 3, tcp),
+            instruction(LD_B_ABS, 0, 0, (IPV6_HEADER + TCP_FLAGS) as u32),
+            instruction(JSET, 0, 1, RST),
+            instruction(RET, 0, 0, u32::MAX),
+            instruction(RET, 0, 0, 0),
+        ],
+    )?;
     Ok(socket)
 }
 
 /// Returns the resets that wait in a socket.
-fn read_resets(mut socket: &Socket) -> impl Iterator<Item = Reset> {
+fn read_resets(socket: &PacketSocket) -> impl Iterator<Item = Reset> {
     let read = move || {
-        let mut packet = [0; IPV6_HEADER + TCP_FLAGS + 1];
-        socket.read(&mut packet).ok().map(|length| parse(&packet[..length]))
+        let mut buffer = [0; IPV6_HEADER + TCP_FLAGS + 1];
+        socket.receive(&mut buffer).ok().map(|(_, packet)| parse(packet))
     };
     std::iter::from_fn(read).flatten()
 }

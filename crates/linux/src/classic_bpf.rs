@@ -41,6 +41,8 @@ pub const RET: u16 = (BPF_RET | BPF_K) as u16;
 
 /// The offset at which [`LD_W_ABS`] loads the packet's mark (include/uapi/linux/filter.h).
 pub const MARK: u32 = (libc::SKF_AD_OFF + libc::SKF_AD_MARK).cast_unsigned();
+/// The offset at which [`LD_W_ABS`] loads the packet's type, such as `PACKET_OUTGOING`.
+pub const PACKET_TYPE: u32 = (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE).cast_unsigned();
 
 /// One instruction of classic BPF: `struct sock_filter`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -53,4 +55,9 @@ pub struct BpfInstruction {
     pub jf: u8,
     /// The operand.
     pub k: u32,
+}
+
+/// Builds an instruction from its fields, in their order.
+pub const fn instruction(code: u16, jt: u8, jf: u8, k: u32) -> BpfInstruction {
+    BpfInstruction { code, jt, jf, k }
 }

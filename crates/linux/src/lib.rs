@@ -1,10 +1,14 @@
-//! A small synchronous wrapper for rtnetlink (links, addresses, routes, rules, neighbours and tc) and related Linux
-//! interfaces.
+//! Small synchronous wrappers of Linux's network interfaces.
 //!
-//! [`Netlink`] sends requests and waits for the replies, and [`Monitor`] reports changes. [`Netdev`] queries the XDP
-//! features of interfaces. [`FrameSender`] sends Ethernet frames, [`tunnel_socket`] receives UDP tunnel packets,
-//! [`DiscoverySocket`] receives ARP and NDP packets, and [`Tun`] creates a TUN device. Each stays in the network
-//! namespace of the thread that opened it.
+//! | module | entry points |
+//! |---|---|
+//! | `rtnetlink` | [`Netlink`] reads and changes links, addresses, routes, rules, neighbours and tc filters. [`Monitor`] reports changes. |
+//! | `nftables` | Tables that end with the process, such as [`InputDetour`], [`NatExemptions`] and [`SenderFilter`]. |
+//! | `sockets` | [`PacketSocket`], on which [`FrameSender`] and [`DiscoverySocket`] are built, and [`RoutedSender`] and [`TunnelReceiver`]. |
+//! | [`ping`] | Echo requests, their replies and their sockets. |
+//! | others | [`Tcx`] attaches BPF programs, [`Netdev`] queries XDP features, and [`Tun`] creates a TUN device. |
+//!
+//! Each socket stays in the network namespace of the thread that opened it.
 //!
 //! Invariant: this crate knows nothing of Phalanx. Its API does not expose the types of `netlink-packet-route`, whose
 //! names change with every release.
@@ -12,10 +16,12 @@
 mod bridge_netfilter;
 pub mod classic_bpf;
 mod error;
+pub mod ip_packet;
 mod kernel_version;
 mod link_counters;
 mod nftables;
 mod nic_offloads;
+pub mod ping;
 mod rtnetlink;
 mod sockets;
 mod tcx;
@@ -53,10 +59,11 @@ pub use rtnetlink::routing_rule::{BlackholeRule, ListedRule, Rule, RuleTag};
 pub use rtnetlink::socket::Netlink;
 pub use rtnetlink::stacked_interfaces::{bond_port_macs, nics, stack};
 pub use rtnetlink::tc::{BpfFilter, Filter};
+pub use sockets::capture::{capture_ipv4, capture_sent_resets};
 pub use sockets::discovery::{DiscoveryPacket, DiscoverySocket};
 pub use sockets::ethernet_sender::{FrameSender, MarkedSender};
-pub use sockets::options::{set_option, set_receive_buffer, set_send_buffer};
-pub use sockets::packet::{EthernetSocket, capture_ipv4, capture_sent_resets};
+pub use sockets::options::{attach_filter, int_option, set_option, set_receive_buffer, set_send_buffer};
+pub use sockets::packet::{Framing, LinkAddress, PacketSocket};
 pub use sockets::route_probe::lacks_route;
 pub use sockets::routed_sender::{RoutedLink, RoutedSender};
 pub use sockets::tunnel::{Decapsulated, TunnelReceiver, tunnel_socket};

@@ -1,5 +1,6 @@
 //! Packet sockets, raw IP sockets and UDP sockets, and their options.
 
+pub(crate) mod capture;
 pub(crate) mod discovery;
 pub(crate) mod ethernet_sender;
 mod multicast_groups;

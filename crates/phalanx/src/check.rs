@@ -11,9 +11,7 @@ use phalanx_config::{
     printable, printable_json, printable_toml,
 };
 use phalanx_host::path_mtu;
-use phalanx_linux::Netlink;
-use rustix::io::Errno;
-use rustix::net::{AddressFamily, SocketType, socket};
+use phalanx_linux::{Framing, Netlink, PacketSocket};
 
 use crate::output::{print, print_error, report_invalid_file};
 
@@ -360,12 +358,13 @@ fn bpf_permission(kind: ForwarderKind) -> Result<(), String> {
 
 /// Checks that this process may open raw sockets. The error is one sentence with the remedy.
 pub(crate) fn raw_socket_permission() -> Result<(), String> {
-    // A packet socket without a protocol receives nothing; it is closed at once.
-    match socket(AddressFamily::PACKET, SocketType::RAW, None) {
+    // An unbound packet socket receives nothing; it is closed at once.
+    match PacketSocket::open(Framing::WholeFrame) {
         Ok(_) => Ok(()),
-        Err(Errno::PERM | Errno::ACCESS) => Err("no permission for raw sockets: run as root, or give the \
-             process CAP_NET_RAW and CAP_NET_ADMIN"
-            .to_owned()),
+        Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => Err(
+            "no permission for raw sockets: run as root, or give the process CAP_NET_RAW and CAP_NET_ADMIN"
+                .to_owned(),
+        ),
         Err(error) => {
             Err(format!("cannot open a raw socket ({error}): check that the kernel supports AF_PACKET"))
         }

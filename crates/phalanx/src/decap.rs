@@ -6,15 +6,13 @@
 //! (docs/set-up/backends.md).
 
 use std::io;
-use std::os::fd::AsRawFd as _;
 
 use anyhow::{Context as _, Result};
 use phalanx_host::DeliveryDevice;
 use phalanx_host::decapsulation::{TunInjector, inner_packet};
-use phalanx_linux::{Family, Mac, Netlink, TunnelReceiver, Veth, capture_ipv4};
+use phalanx_linux::{Family, FrameSender, Mac, Netlink, TunnelReceiver, Veth, capture_ipv4};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::retry_on_intr;
-use socket2::{Domain, Socket, Type};
 
 use crate::output::print_error;
 
@@ -69,9 +67,7 @@ pub fn run(args: &DecapArgs) -> Result<()> {
     let mut sink = Sink::open(args)?;
     let device = match &sink {
         Sink::Tun(tun) => tun.start_device()?,
-        Sink::Veth { address, .. } => {
-            DeliveryDevice::start(&args.device, capture_ipv4(address.sll_ifindex.cast_unsigned())?)?
-        }
+        Sink::Veth { feeder, .. } => DeliveryDevice::start(&args.device, capture_ipv4(*feeder)?)?,
     };
     if let Some(problem) = device.ipv6_problem() {
         print_error(&format!("phalanx decap: warning: {problem}"));
@@ -108,8 +104,11 @@ enum Sink {
     Tun(TunInjector),
     /// Sends packets into one end of a veth pair, so that the kernel receives them on the other.
     Veth {
-        socket: Socket,
-        address: libc::sockaddr_ll,
+        sender: FrameSender,
+        /// The index of the sending end.
+        feeder: u32,
+        /// The address of the receiving end.
+        mac: Mac,
     },
 }
 
@@ -144,15 +143,7 @@ impl Sink {
         let mac = netlink.link(name)?.mac.context("the veth has no MAC address")?;
         let feeder = netlink.link(&feeder)?;
         netlink.set_up(feeder.index)?;
-        // With protocol 0 the socket only sends, and receives nothing.
-        let socket = Socket::new(Domain::PACKET, Type::DGRAM, None)?;
-        // SAFETY: `sockaddr_ll` is plain old data, and all zeroes is a valid value.
-        let mut address: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
-        address.sll_family = libc::AF_PACKET as u16;
-        address.sll_ifindex = feeder.index.cast_signed();
-        address.sll_halen = 6;
-        address.sll_addr[..6].copy_from_slice(&mac.0);
-        Ok(Self::Veth { socket, address })
+        Ok(Self::Veth { sender: FrameSender::open()?, feeder: feeder.index, mac })
     }
 
     fn deliver(&mut self, inner: &[u8]) -> io::Result<()> {
@@ -161,23 +152,7 @@ impl Sink {
                 tun.push(inner);
                 Ok(())
             }
-            Self::Veth { socket, address } => {
-                let version = inner.first().map_or(0, |first| first >> 4);
-                let protocol = if version == 6 { libc::ETH_P_IPV6 } else { libc::ETH_P_IP };
-                address.sll_protocol = (protocol as u16).to_be();
-                // SAFETY: packet and address are live, and their lengths are those given.
-                let sent = unsafe {
-                    libc::sendto(
-                        socket.as_raw_fd(),
-                        inner.as_ptr().cast(),
-                        inner.len(),
-                        libc::MSG_DONTWAIT,
-                        std::ptr::from_ref(address).cast(),
-                        size_of::<libc::sockaddr_ll>() as libc::socklen_t,
-                    )
-                };
-                if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
-            }
+            Self::Veth { sender, feeder, mac } => sender.send_ip(*feeder, *mac, inner),
         }
     }
 }

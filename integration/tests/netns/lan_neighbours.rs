@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_integration::{Site, ip, nft, text, until};
 use phalanx_lab::network::{Host, INTERFACE};
-use phalanx_linux::{EthernetSocket, Mac};
+use phalanx_linux::{Framing, Mac, PacketSocket};
 
 const VIP: &str = "10.0.1.200";
 const SOURCE_NAT: &str = "method = \"snat\"\nsource = \"10.0.1.224/29\"";
@@ -159,7 +159,7 @@ fn arp_peak(member_lines: &str) -> usize {
     site.start("");
     let sender = mac(site.host(1));
     let capture = site.host(3).netns.spawn_thread(move || {
-        let socket = EthernetSocket::open(0x0806).expect("a packet socket");
+        let socket = PacketSocket::listen(Framing::WholeFrame, 0x0806).expect("a packet socket");
         let end = Instant::now() + Duration::from_secs(16);
         let mut times = Vec::new();
         while Instant::now() < end {

@@ -9,10 +9,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use phalanx_admin::Subject;
 use phalanx_flow::encap::{hand_off_overhead, overhead};
-use phalanx_linux::classic_bpf::RET;
-use phalanx_linux::{set_option, set_send_buffer};
+use phalanx_linux::classic_bpf::{RET, instruction};
+use phalanx_linux::{Family, attach_filter, ping, set_send_buffer};
 use phalanx_status::named;
-use socket2::{Domain, Protocol, SockFilter, Socket, Type};
+use socket2::Socket;
 
 use crate::findings::Findings;
 use crate::packets::Label;
@@ -52,7 +52,7 @@ pub(crate) fn check(facts: &Facts, findings: &mut Findings) -> anyhow::Result<()
         targets(facts, &routes).into_iter().partition(|target| !facts.unresolved.contains(&target.address));
     let count = targets.len();
     let mut pings =
-        Pings { targets, routes, sockets: [false, true].map(open), replies: PingReplies::open()? };
+        Pings { targets, routes, sockets: [Family::V4, Family::V6].map(open), replies: PingReplies::open()? };
     let has_result = rounds::run(&mut pings, count);
     for (target, has_result) in pings.targets.iter().zip(has_result) {
         if has_result {
@@ -183,17 +183,11 @@ impl Probes for Pings<'_> {
 }
 
 /// Opens a raw ICMP socket that never fragments, and receives nothing.
-fn open(is_ipv6: bool) -> io::Result<Socket> {
+fn open(family: Family) -> io::Result<Socket> {
     /// Pings wait in the buffer while the kernel resolves a neighbour, and must not block those to other hosts.
     const SEND_BUFFER: libc::c_int = 16 << 20;
-    let (domain, protocol, level, option) = if is_ipv6 {
-        (Domain::IPV6, Protocol::ICMPV6, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER)
-    } else {
-        (Domain::IPV4, Protocol::ICMPV4, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER)
-    };
-    let socket = Socket::new(domain, Type::RAW.nonblocking(), Some(protocol))?;
-    socket.attach_filter(&[SockFilter::new(RET, 0, 0, 0)])?;
-    set_option(&socket, level, option, &libc::IP_PMTUDISC_DO)?;
+    let socket = ping::routed_socket(family)?;
+    attach_filter(&socket, &[instruction(RET, 0, 0, 0)])?;
     set_send_buffer(&socket, SEND_BUFFER)?;
     Ok(socket)
 }

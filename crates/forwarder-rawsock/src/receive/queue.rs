@@ -1,9 +1,10 @@
 //! Reads frames from a packet socket's queue with `recvmmsg`.
 
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::AsRawFd;
 
 use phalanx_forwarder::rewrite::Offload;
+use phalanx_linux::PacketSocket;
 use rustix::mm::{Advice, madvise};
 
 use super::BATCH;
@@ -54,7 +55,7 @@ impl Buffers {
 
     /// Replaces the contents by up to `wanted` frames of `socket`, without waiting. Returns the number of frames that
     /// the kernel dropped instead, because a virtio header cannot describe them.
-    pub(super) fn fill(&mut self, socket: &OwnedFd, wanted: usize) -> u64 {
+    pub(super) fn fill(&mut self, socket: &PacketSocket, wanted: usize) -> u64 {
         self.count = 0;
         let mut malformed = 0;
         // The attempts are bounded, so that a flood of such frames cannot hold the thread.
@@ -75,7 +76,7 @@ impl Buffers {
     }
 
     /// Reads into the buffers from `count` up to `end`.
-    fn read(&mut self, socket: &OwnedFd, end: usize) -> io::Result<usize> {
+    fn read(&mut self, socket: &PacketSocket, end: usize) -> io::Result<usize> {
         let buffers = self.memory.chunks_exact_mut(STRIDE).zip(&mut *self.vectors).zip(&mut *self.metadata);
         let messages = &mut self.messages[self.count..end];
         for (message, ((stride, vector), metadata)) in messages.iter_mut().zip(buffers.skip(self.count)) {

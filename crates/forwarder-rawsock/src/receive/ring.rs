@@ -4,15 +4,14 @@
 //! that has not been released.
 
 use std::io;
-use std::os::fd::OwnedFd;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use libc::{c_int, tpacket2_hdr};
+use phalanx_linux::PacketSocket;
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, munmap};
 
 use super::frame::{RESERVE, Received, Tag};
-use crate::packet_socket::set_option;
 
 /// The size of a slot. It holds a frame of an MTU of 1,600 with its metadata and headroom.
 const SLOT_BYTES: usize = 2048;
@@ -36,12 +35,12 @@ unsafe impl Send for Ring {}
 
 impl Ring {
     /// Gives an unbound socket a ring of at least `bytes`.
-    pub(super) fn create(socket: &OwnedFd, bytes: usize) -> io::Result<Self> {
+    pub(super) fn create(socket: &PacketSocket, bytes: usize) -> io::Result<Self> {
         let bytes = bytes.next_power_of_two().max(BLOCK_BYTES);
-        set_option(socket, libc::PACKET_VERSION, &(libc::tpacket_versions::TPACKET_V2 as c_int))?;
-        set_option(socket, libc::PACKET_RESERVE, &(RESERVE as u32))?;
+        socket.set_option(libc::PACKET_VERSION, &(libc::tpacket_versions::TPACKET_V2 as c_int))?;
+        socket.set_option(libc::PACKET_RESERVE, &(RESERVE as u32))?;
         // A frame that exceeds its slot then also goes to the socket's queue, whole.
-        set_option(socket, libc::PACKET_COPY_THRESH, &1_i32)?;
+        socket.set_option(libc::PACKET_COPY_THRESH, &1_i32)?;
         request(socket, bytes)?;
         let access = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: this creates a new shared mapping of the ring at an address that the kernel chooses.
@@ -55,7 +54,7 @@ impl Ring {
     }
 
     /// Takes the ring from its socket, which then queues all frames. That blocks for tens of milliseconds.
-    pub(super) fn remove(self, socket: &OwnedFd) -> io::Result<()> {
+    pub(super) fn remove(self, socket: &PacketSocket) -> io::Result<()> {
         drop(self);
         request(socket, 0)
     }
@@ -128,12 +127,12 @@ impl Drop for Ring {
 }
 
 /// Has the kernel allocate a ring of `bytes`, or with 0 free it.
-fn request(socket: &OwnedFd, bytes: usize) -> io::Result<()> {
+fn request(socket: &PacketSocket, bytes: usize) -> io::Result<()> {
     let request = libc::tpacket_req {
         tp_block_size: BLOCK_BYTES as u32,
         tp_block_nr: (bytes / BLOCK_BYTES) as u32,
         tp_frame_size: SLOT_BYTES as u32,
         tp_frame_nr: (bytes / SLOT_BYTES) as u32,
     };
-    set_option(socket, libc::PACKET_RX_RING, &request)
+    socket.set_option(libc::PACKET_RX_RING, &request)
 }

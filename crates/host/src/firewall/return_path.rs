@@ -9,7 +9,7 @@
 use std::os::fd::OwnedFd;
 
 use phalanx_forwarder::firewall::Marks;
-use phalanx_linux::classic_bpf::{JEQ, LD_W_ABS, MARK, RET};
+use phalanx_linux::classic_bpf::{JEQ, LD_W_ABS, MARK, RET, instruction};
 use phalanx_linux::{BpfFilter, BpfInstruction, Filter, LOOPBACK, Link, Netlink};
 
 /// The filters' priority, by which `phalanx detach` finds them.
@@ -117,7 +117,6 @@ impl ReturnPath {
 }
 
 fn has_mark(mark: u32) -> Vec<BpfInstruction> {
-    let instruction = |code, jt, jf, k| BpfInstruction { code, jt, jf, k };
     vec![
         instruction(LD_W_ABS, 0, 0, MARK),
         instruction(JEQ, 0, 1, mark),

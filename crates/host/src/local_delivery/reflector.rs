@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use phalanx_linux::classic_bpf::{JEQ, LD_H_ABS, LD_W_ABS, RET};
+use phalanx_linux::classic_bpf::{JEQ, LD_H_ABS, LD_W_ABS, RET, instruction};
 use phalanx_linux::{BpfFilter, BpfInstruction, Filter, Mac, Netlink, Reachability, has_tcx_on_egress};
 
 /// The filters' priority, by which `phalanx detach` finds them.
@@ -171,7 +171,6 @@ pub(super) fn remove(netlink: &mut Netlink) -> bool {
 
 /// Selects the IP packets that are both from and to this MAC address.
 fn to_itself([a, b, c, d, e, f]: [u8; 6]) -> Vec<BpfInstruction> {
-    let instruction = |code, jt, jf, k| BpfInstruction { code, jt, jf, k };
     let mut program = Vec::new();
     for (offset, bytes) in [(0, [a, b, c, d]), (4, [e, f, a, b]), (8, [c, d, e, f])] {
         program.extend([

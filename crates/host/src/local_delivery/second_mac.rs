@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use phalanx_linux::{EthernetSocket, LoadedProgram, Mac, Netlink, Waker};
+use phalanx_linux::{Framing, LinkAddress, LoadedProgram, Mac, Netlink, PacketSocket, Waker};
 use phalanx_status::lock;
 
 use crate::poller::{Event, Poller};
@@ -66,13 +66,14 @@ impl SecondMacs {
     pub(crate) fn start(waker: Waker) -> std::io::Result<Self> {
         let state = Arc::<Mutex<State>>::default();
         let shared = Arc::clone(&state);
-        let thread = Poller::spawn("second-mac", EthernetSocket::open(ETHERTYPE)?, move |socket, event| {
+        let socket = PacketSocket::listen(Framing::WholeFrame, ETHERTYPE)?;
+        let thread = Poller::spawn("second-mac", socket, move |socket, event| {
             let mut state = lock(&shared);
             let mut buffer = [0; FRAME_BYTES];
             // Read before expiring, in case this thread was not scheduled for a long time.
             for _ in 0..MAX_HOSTS {
                 match socket.receive(&mut buffer) {
-                    Ok((interface, frame)) => state.handle_frame(interface, frame, Instant::now()),
+                    Ok((from, frame)) => state.handle_frame(from.interface(), frame, Instant::now()),
                     Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                     Err(error) => return Err(error),
                 }
@@ -81,7 +82,7 @@ impl SecondMacs {
                 state.expire(Instant::now());
                 for &(interface, mac) in &state.own {
                     // The interface may be down. The next tick tries again.
-                    let _ = socket.send(interface, &announcement(mac));
+                    let _ = socket.send(LinkAddress::new(interface, ETHERTYPE), &announcement(mac));
                 }
             }
             if state.has_changed {

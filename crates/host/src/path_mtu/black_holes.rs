@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_control::Destinations;
 use phalanx_flow::{MemberId, Method, encap};
+use phalanx_linux::ip_packet::header_bytes;
 use phalanx_status::{Code, Condition, Problems, Reporter, Severity, Subject, condition, lock, named};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
@@ -16,7 +17,6 @@ use tokio::time::MissedTickBehavior;
 use super::clamp;
 use super::ping::{self, Outcome};
 use crate::NextHopDriver;
-use crate::ip_packet::header_bytes;
 
 /// The largest packet expected from a client: the Ethernet MTU.
 pub const CLIENT_MTU: u16 = 1500;

@@ -5,12 +5,10 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use phalanx_linux::set_option;
-use socket2::{Domain, Protocol, Socket, Type};
+use phalanx_linux::ip_packet::header_bytes;
+use phalanx_linux::ping::{echo_reply_body, echo_request, routed_socket};
+use phalanx_linux::{Family, int_option};
 use tokio::net::UdpSocket;
-
-use super::option;
-use crate::ip_packet::{echo_reply_body, echo_request, header_bytes};
 
 /// The time to wait for each reply. It exceeds the round-trip time of any path between sites.
 const TIMEOUT: Duration = Duration::from_millis(500);
@@ -33,12 +31,13 @@ pub(crate) enum Outcome {
 pub(crate) async fn test(source: IpAddr, destination: IpAddr, size: u16) -> Outcome {
     let outcome = async {
         let (socket, mtu) = open(source, destination)?;
-        let (size, is_v4) = (size.min(mtu), destination.is_ipv4());
-        let length = usize::from(size).saturating_sub(header_bytes(!is_v4));
+        let size = size.min(mtu);
+        let family = Family::of(destination);
+        let length = usize::from(size).saturating_sub(header_bytes(destination.is_ipv6()));
         // The large request goes first, so that a host's rate limit cannot drop it in favour of the small one.
-        Ok::<_, io::Error>(if is_answered(&socket, is_v4, length).await? {
+        Ok::<_, io::Error>(if is_answered(&socket, family, length).await? {
             Outcome::Passed
-        } else if is_answered(&socket, is_v4, HEADER_BYTES).await? {
+        } else if is_answered(&socket, family, HEADER_BYTES).await? {
             Outcome::Dropped(size)
         } else {
             Outcome::Unknown
@@ -53,33 +52,31 @@ pub(crate) async fn test(source: IpAddr, destination: IpAddr, size: u16) -> Outc
 
 /// Opens a connected raw socket that does not fragment, and returns it with the path MTU that the kernel knows.
 fn open(source: IpAddr, destination: IpAddr) -> io::Result<(UdpSocket, u16)> {
-    let (domain, protocol, level, discover, mtu) = if destination.is_ipv4() {
-        (Domain::IPV4, Protocol::ICMPV4, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_MTU)
-    } else {
-        (Domain::IPV6, Protocol::ICMPV6, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_MTU)
-    };
-    let socket = Socket::new(domain, Type::RAW, Some(protocol))?;
-    set_option(&socket, level, discover, &libc::IP_PMTUDISC_DO)?;
+    let socket = routed_socket(Family::of(destination))?;
     socket.bind(&SocketAddr::new(source, 0).into())?;
     socket.connect(&SocketAddr::new(destination, 0).into())?;
-    socket.set_nonblocking(true)?;
-    let mtu = u16::try_from(option(&socket, level, mtu)?).unwrap_or(u16::MAX);
+    let (level, mtu) = if destination.is_ipv4() {
+        (libc::IPPROTO_IP, libc::IP_MTU)
+    } else {
+        (libc::IPPROTO_IPV6, libc::IPV6_MTU)
+    };
+    let mtu = u16::try_from(int_option(&socket, level, mtu)?).unwrap_or(u16::MAX);
     // Tokio has no raw socket type. `UdpSocket` works, because only readiness, `send` and `recv` are needed.
     Ok((UdpSocket::from_std(socket.into())?, mtu))
 }
 
 /// Sends an echo request of `length` bytes, and waits for its reply.
-async fn is_answered(socket: &UdpSocket, is_v4: bool, length: usize) -> io::Result<bool> {
+async fn is_answered(socket: &UdpSocket, family: Family, length: usize) -> io::Result<bool> {
     // The identifier and the sequence number are random.
     let [a, b, c, d, ..] = RandomState::new().hash_one(length).to_be_bytes();
-    socket.send(&echo_request(!is_v4, &[a, b, c, d], length)).await?;
+    socket.send(&echo_request(family, &[a, b, c, d], length)).await?;
     let answered = async {
         let mut buffer = [0; 128];
         loop {
             let received = socket.recv(&mut buffer).await?;
             // Only IPv4 delivers the IP header to a raw socket.
-            let start = if is_v4 { usize::from(buffer[0] & 0xf) * 4 } else { 0 };
-            let body = buffer[..received].get(start..).and_then(|message| echo_reply_body(!is_v4, message));
+            let start = if family == Family::V4 { usize::from(buffer[0] & 0xf) * 4 } else { 0 };
+            let body = buffer[..received].get(start..).and_then(|message| echo_reply_body(family, message));
             if body.is_some_and(|body| body.starts_with(&[a, b, c, d])) {
                 return Ok(true);
             }

@@ -3,15 +3,13 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd};
+use std::os::fd::{AsFd as _, BorrowedFd};
 use std::time::Duration;
 
-use socket2::{Domain, SockFilter, Socket, Type};
-
-use crate::classic_bpf::{JEQ, LD_B_ABS, LD_W_ABS, RET};
+use crate::classic_bpf::{JEQ, LD_B_ABS, LD_W_ABS, PACKET_TYPE, RET, instruction};
 use crate::rtnetlink::change_monitor::Waker;
 use crate::sockets::multicast_groups::Groups;
-use crate::{Family, Mac};
+use crate::{BpfInstruction, Family, Framing, Mac, PacketSocket, attach_filter};
 
 /// A filter's return values: accept the whole packet, or reject it.
 const ACCEPT: u32 = u32::MAX;
@@ -19,9 +17,6 @@ const REJECT: u32 = 0;
 /// The longest filter. Filters are charged to `net.core.optmem_max`, by default 20,480 bytes before Linux 6.8, at up to 16 bytes for each
 /// instruction; while one replaces another, both are.
 const MAX_INSTRUCTIONS: usize = 300;
-
-/// The offset at which a filter loads the packet type (include/uapi/linux/filter.h).
-const PACKET_TYPE: u32 = (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE).cast_unsigned();
 
 /// The offsets of the sender's and the target's IPv4 address in an ARP packet (RFC 826).
 const ARP_SENDER: u32 = 14;
@@ -43,8 +38,8 @@ const TARGET_END: u32 = 60;
 /// The kernel still receives these packets too. Frames for other hosts or other VLANs are ignored.
 #[derive(Debug)]
 pub struct DiscoverySocket {
-    arp: Socket,
-    ipv6: Socket,
+    arp: PacketSocket,
+    ipv6: PacketSocket,
     groups: Groups,
     waker: Waker,
 }
@@ -84,8 +79,8 @@ impl DiscoverySocket {
     /// Replaces the set of addresses whose packets the socket receives. It also receives every ARP packet that is
     /// followed by the bytes `trailer`.
     pub fn select(&self, addresses: &BTreeSet<IpAddr>, trailer: [u8; 4]) -> io::Result<()> {
-        attach(&self.arp, &for_this_host(arp_program(addresses, trailer)))?;
-        attach(&self.ipv6, &for_this_host(ipv6_program(addresses)))
+        attach_filter(&self.arp, &for_this_host(arp_program(addresses, trailer)))?;
+        attach_filter(&self.ipv6, &for_this_host(ipv6_program(addresses)))
     }
 
     /// Joins the solicited-node group (RFC 4291 §2.7.1) of each address on the interface with that index, and leaves all others. NICs
@@ -115,57 +110,26 @@ fn solicited_node(address: Ipv6Addr) -> Ipv6Addr {
 }
 
 /// A packet socket for one protocol, with a filter that rejects everything.
-fn packet_socket(protocol: libc::c_int) -> io::Result<Socket> {
+fn packet_socket(protocol: libc::c_int) -> io::Result<PacketSocket> {
     // Bind the protocol only after the filter is attached, so that no packet arrives unfiltered.
-    let socket = Socket::new(Domain::PACKET, Type::DGRAM, None)?;
-    socket.set_nonblocking(true)?;
-    attach(&socket, &[instruction(RET, 0, 0, REJECT)])?;
-    // SAFETY: all-zero is a valid `sockaddr_ll`.
-    let mut address: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
-    address.sll_family = libc::AF_PACKET as u16;
-    address.sll_protocol = (protocol as u16).to_be();
-    let length = size_of_val(&address) as libc::socklen_t;
-    // SAFETY: `address` outlives the call, and `length` is its size.
-    let bound = unsafe { libc::bind(socket.as_raw_fd(), (&raw const address).cast(), length) };
-    if bound == 0 { Ok(socket) } else { Err(io::Error::last_os_error()) }
+    let socket = PacketSocket::open_nonblocking(Framing::Payload)?;
+    attach_filter(&socket, &[instruction(RET, 0, 0, REJECT)])?;
+    socket.bind(PacketSocket::ALL_INTERFACES, protocol as u16)?;
+    Ok(socket)
 }
 
-fn receive(socket: &Socket, family: Family, buffer: &mut [u8]) -> Option<DiscoveryPacket> {
-    // SAFETY: all-zero is a valid `sockaddr_ll`.
-    let mut address: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
-    let mut length = size_of_val(&address) as libc::socklen_t;
-    // SAFETY: `buffer` and `address` outlive the call, and the lengths passed are their sizes.
-    let received = unsafe {
-        libc::recvfrom(
-            socket.as_raw_fd(),
-            buffer.as_mut_ptr().cast(),
-            buffer.len(),
-            0,
-            (&raw mut address).cast(),
-            &raw mut length,
-        )
-    };
-    let [a, b, c, d, e, f, ..] = address.sll_addr;
+fn receive(socket: &PacketSocket, family: Family, buffer: &mut [u8]) -> Option<DiscoveryPacket> {
+    let (from, packet) = socket.receive(buffer).ok()?;
     Some(DiscoveryPacket {
         family,
-        index: address.sll_ifindex.cast_unsigned(),
-        from: Mac([a, b, c, d, e, f]),
-        is_unicast: address.sll_pkttype == libc::PACKET_HOST,
-        length: usize::try_from(received).ok()?,
+        index: from.interface(),
+        from: from.mac(),
+        is_unicast: from.is_unicast(),
+        length: packet.len(),
     })
 }
 
-const fn instruction(code: u16, jt: u8, jf: u8, k: u32) -> (u16, u8, u8, u32) {
-    (code, jt, jf, k)
-}
-
-type Program = Vec<(u16, u8, u8, u32)>;
-
-fn attach(socket: &Socket, program: &[(u16, u8, u8, u32)]) -> io::Result<()> {
-    let program: Vec<SockFilter> =
-        program.iter().map(|(code, jt, jf, k)| SockFilter::new(*code, *jt, *jf, *k)).collect();
-    socket.attach_filter(&program)
-}
+type Program = Vec<BpfInstruction>;
 
 /// Appends instructions that accept a packet whose word at `offset` is one of `words`, and otherwise fall through.
 fn accept_any_of(program: &mut Program, offset: u32, words: &[u32]) {
@@ -219,7 +183,7 @@ fn ipv6_program(addresses: &BTreeSet<IpAddr>) -> Program {
 
 /// Appends the final verdict. A program that would be too long is replaced by one that accepts every packet that passes
 /// `fallback`, and the reader filters instead.
-fn finish_program(mut program: Program, is_empty: bool, fallback: &[(u16, u8, u8, u32)]) -> Program {
+fn finish_program(mut program: Program, is_empty: bool, fallback: &[BpfInstruction]) -> Program {
     let mut last = REJECT;
     if is_empty {
         program.clear();
@@ -247,7 +211,7 @@ mod tests {
     fn run(program: &Program, packet: &[u8]) -> bool {
         let (mut at, mut loaded) = (0, 0);
         loop {
-            let (code, jt, jf, k) = program[at];
+            let BpfInstruction { code, jt, jf, k } = program[at];
             at += 1;
             let bytes = |length: usize| packet.get(k as usize..k as usize + length);
             match code {

@@ -4,12 +4,10 @@
 //! interfaces that have none.
 
 use std::io;
-use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::OnceLock;
 
-use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
-
-use crate::Mac;
+use crate::{Framing, LinkAddress, Mac, PacketSocket, ip_packet};
 
 /// Length of an Ethernet header.
 const HEADER: usize = 14;
@@ -19,19 +17,18 @@ const UNKNOWN_PROTOCOL: u16 = 0x88b5;
 
 /// Sends single Ethernet frames, and receives none.
 ///
-/// Reuse one sender: closing a packet socket waits for an RCU grace period (`packet_release` in
-/// `net/packet/af_packet.c`). That takes tens of milliseconds, or seconds while the kernel verifies a BPF program.
+/// Reuse one sender, because closing a [`PacketSocket`] is slow.
 #[derive(Debug)]
 pub struct FrameSender {
-    socket: OwnedFd,
+    socket: PacketSocket,
     /// Sends frames with the header that they have. Few hosts need it, so it is opened at its first use.
-    verbatim: OnceLock<OwnedFd>,
+    verbatim: OnceLock<PacketSocket>,
 }
 
 impl FrameSender {
     /// Opens the socket in the calling thread's network namespace.
     pub fn open() -> io::Result<Self> {
-        Ok(Self { socket: packet_socket(SocketType::DGRAM)?, verbatim: OnceLock::new() })
+        Ok(Self { socket: PacketSocket::open(Framing::Payload)?, verbatim: OnceLock::new() })
     }
 
     /// Sends a frame without blocking. The interface's MAC address replaces the frame's source address.
@@ -40,7 +37,8 @@ impl FrameSender {
         else {
             return Err(io::ErrorKind::InvalidInput.into());
         };
-        send_to(&self.socket, interface, Mac([a, b, c, d, e, f]), u16::from_be_bytes([t, u]), packet)
+        let to = LinkAddress::new(interface, u16::from_be_bytes([t, u])).with_mac(Mac([a, b, c, d, e, f]));
+        self.socket.send(to, packet)
     }
 
     /// Sends a frame on an Ethernet interface without blocking, so that a bond leaves its source MAC address unchanged.
@@ -51,29 +49,23 @@ impl FrameSender {
         let socket = if let Some(socket) = self.verbatim.get() {
             socket
         } else {
-            let opened = packet_socket(SocketType::RAW)?;
+            let opened = PacketSocket::open(Framing::WholeFrame)?;
             self.verbatim.get_or_init(|| opened)
         };
-        send_to(socket, interface, Mac::default(), UNKNOWN_PROTOCOL, frame)
+        socket.send(LinkAddress::new(interface, UNKNOWN_PROTOCOL), frame)
     }
 
     /// Sends an IPv4 or IPv6 packet to a neighbour without blocking.
-    pub(crate) fn send_ip(&self, interface: u32, neighbour: Mac, packet: &[u8]) -> io::Result<()> {
-        let is_ipv6 = packet.first().is_some_and(|first| first >> 4 == 6);
-        send_to(
-            &self.socket,
-            interface,
-            neighbour,
-            if is_ipv6 { libc::ETH_P_IPV6 } else { libc::ETH_P_IP } as u16,
-            packet,
-        )
+    pub fn send_ip(&self, interface: u32, neighbour: Mac, packet: &[u8]) -> io::Result<()> {
+        self.socket
+            .send(LinkAddress::new(interface, ip_packet::ethertype(packet)).with_mac(neighbour), packet)
     }
 }
 
 /// Sends frames with a mark through `lo`, where a tc filter can redirect them by that mark.
 #[derive(Debug)]
 pub struct MarkedSender {
-    socket: OwnedFd,
+    socket: PacketSocket,
     mark: u32,
     buffer: Vec<u8>,
 }
@@ -81,8 +73,8 @@ pub struct MarkedSender {
 impl MarkedSender {
     /// Opens the socket in the calling thread's network namespace.
     pub fn open() -> io::Result<Self> {
-        let socket = packet_socket(SocketType::RAW)?;
-        crate::set_option(&socket, libc::SOL_PACKET, libc::PACKET_VNET_HDR, &1_i32)?;
+        let socket = PacketSocket::open(Framing::WholeFrame)?;
+        socket.set_option(libc::PACKET_VNET_HDR, &1_i32)?;
         Ok(Self { socket, mark: 0, buffer: Vec::new() })
     }
 
@@ -98,43 +90,8 @@ impl MarkedSender {
         self.buffer.clear();
         self.buffer.extend_from_slice(&offloads);
         self.buffer.extend_from_slice(frame);
-        send_to(&self.socket, crate::LOOPBACK, Mac::default(), u16::from_be_bytes([high, low]), &self.buffer)
+        self.socket.send(LinkAddress::new(crate::LOOPBACK, u16::from_be_bytes([high, low])), &self.buffer)
     }
-}
-
-fn packet_socket(kind: SocketType) -> io::Result<OwnedFd> {
-    Ok(socket_with(AddressFamily::PACKET, kind, SocketFlags::CLOEXEC, None)?)
-}
-
-fn send_to(
-    socket: &OwnedFd,
-    interface: u32,
-    neighbour: Mac,
-    ethertype: u16,
-    packet: &[u8],
-) -> io::Result<()> {
-    let Mac([a, b, c, d, e, f]) = neighbour;
-    let address = libc::sockaddr_ll {
-        sll_family: libc::AF_PACKET as u16,
-        sll_protocol: ethertype.to_be(),
-        sll_ifindex: interface.cast_signed(),
-        sll_hatype: 0,
-        sll_pkttype: 0,
-        sll_halen: 6,
-        sll_addr: [a, b, c, d, e, f, 0, 0],
-    };
-    // SAFETY: `packet` and `address` outlive the call, and the lengths passed are their sizes.
-    let sent = unsafe {
-        libc::sendto(
-            socket.as_raw_fd(),
-            packet.as_ptr().cast(),
-            packet.len(),
-            libc::MSG_DONTWAIT,
-            (&raw const address).cast(),
-            size_of_val(&address) as libc::socklen_t,
-        )
-    };
-    if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 impl AsFd for FrameSender {

@@ -4,17 +4,14 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use phalanx_admin::Subject;
-use phalanx_advertise::Ping;
-use phalanx_linux::{EthernetSocket, Family, ResolvedRoute};
+use phalanx_linux::ResolvedRoute;
+use phalanx_linux::ping::{Ping, PingSocket};
 
 use super::NOT_ADVERTISING;
 use crate::Facts;
 use crate::findings::Findings;
 use crate::rounds::{self, MAX_TARGETS, NOT_PROBED, PACKETS_AT_ONCE, Probes};
 use crate::routes::Routes;
-
-/// The headers of a reply fit into this many bytes.
-const FRAME_BYTES: usize = 128;
 
 const BY_HAND: &str = "send a request from a client; if that fails too, check the router's route to the VIP";
 
@@ -30,8 +27,7 @@ struct Pings<'a> {
     targets: Vec<Target>,
     indexes: BTreeMap<IpAddr, usize>,
     routes: &'a mut Routes,
-    /// The sockets for ICMP and ICMPv6.
-    sockets: [EthernetSocket; 2],
+    socket: PingSocket,
 }
 
 pub(super) fn check(
@@ -75,8 +71,7 @@ pub(super) fn check(
     }
     let (count, indexes) =
         (targets.len(), targets.iter().zip(0..).map(|(target, at)| (target.vip, at)).collect());
-    let sockets = [EthernetSocket::open_icmp(Family::V4)?, EthernetSocket::open_icmp(Family::V6)?];
-    let mut pings = Pings { targets, indexes, routes, sockets };
+    let mut pings = Pings { targets, indexes, routes, socket: PingSocket::open()? };
     rounds::run(&mut pings, count);
     for Target { vip, by_forwarder, by_kernel, .. } in pings.targets {
         let subject = Subject::vip(vip);
@@ -104,26 +99,23 @@ impl Probes for Pings<'_> {
         let from = self.routes.link(hop.index).and_then(|link| link.mac);
         // A ping that cannot be sent is not answered.
         if let Some(to) = self.routes.next_mac(hop, *vip) {
-            let frame = from.and_then(|from| ping.frame(from, to));
-            let _ = frame.map(|frame| self.sockets[usize::from(vip.is_ipv6())].send(hop.index, &frame));
+            if let Some(from) = from {
+                let _ = self.socket.send(ping, hop.index, from, to);
+            }
         } else {
             let _ = hop.gateway.map(|router| self.routes.netlink.resolve_neighbour(hop.index, router));
         }
     }
 
     fn receive(&mut self) {
-        let mut buffer = [0; FRAME_BYTES];
-        for socket in &self.sockets {
-            for _ in 0..PACKETS_AT_ONCE {
-                let Ok((_, frame)) = socket.receive(&mut buffer) else { break };
-                if let Some(target) =
-                    Ping::sender(frame).and_then(|vip| self.targets.get_mut(*self.indexes.get(&vip)?))
-                    && target.ping.is_answered_in(frame)
-                {
-                    let is_reflected = target.ping.is_reflected_in(frame);
-                    target.by_forwarder |= is_reflected;
-                    target.by_kernel |= !is_reflected;
-                }
+        for frame in self.socket.receive(PACKETS_AT_ONCE).iter().flatten() {
+            if let Some(target) =
+                Ping::sender(frame).and_then(|vip| self.targets.get_mut(*self.indexes.get(&vip)?))
+                && target.ping.is_answered_in(frame)
+            {
+                let is_reflected = target.ping.is_reflected_in(frame);
+                target.by_forwarder |= is_reflected;
+                target.by_kernel |= !is_reflected;
             }
         }
     }

@@ -127,9 +127,9 @@ fn many_backends_are_dropped_exactly_and_the_socket_accepts_them_all() {
     assert!(filters.iter().all(|filter| filter.len() <= PART_INSTRUCTIONS));
     assert!(filters.iter().all(|filter| Selection::hands_off_to(selection.hand_off, filter)));
     // The kernel checks a classic program in the same way on any socket as on tc.
-    let checker = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().into();
+    let checker = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     for program in [&socket, &filters[0], &filters[1], filters.last().unwrap()] {
-        crate::packet_socket::attach_filter(&checker, program).unwrap();
+        crate::receive::attach_filter(&checker, program).unwrap();
     }
     for backend in backends() {
         let family = FAMILIES[usize::from(backend.is_ipv6())];

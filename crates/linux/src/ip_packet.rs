@@ -1,34 +1,22 @@
-//! Builds the pings and other IP packets that the daemon sends by itself.
+//! Builds IP packets, for sockets that do not add the IP header.
 
 use std::net::IpAddr;
 
-use phalanx_flow::checksum;
-use phalanx_flow::key::{ICMP, ICMPV6, UDP};
-
 const TTL: u8 = 64;
 
-/// The ICMP types (RFC 792) and the ICMPv6 types (RFC 4443 §4), for IPv4 and for IPv6.
-const ECHO_REQUEST: [u8; 2] = [8, 128];
-const ECHO_REPLY: [u8; 2] = [0, 129];
+const ICMP: u8 = libc::IPPROTO_ICMP as u8;
+const ICMPV6: u8 = libc::IPPROTO_ICMPV6 as u8;
+const UDP: u8 = libc::IPPROTO_UDP as u8;
 
 /// The length of an IP header without options.
 pub const fn header_bytes(is_ipv6: bool) -> usize {
     if is_ipv6 { 40 } else { 20 }
 }
 
-/// Builds an echo request of at least `length` bytes. `body` has the identifier, the sequence number and any data. The
-/// ICMPv6 checksum lacks the pseudo-header, which a raw socket (RFC 3542 §3.1) or [`packet`] adds.
-pub fn echo_request(is_ipv6: bool, body: &[u8], length: usize) -> Vec<u8> {
-    let mut message = [&[ECHO_REQUEST[usize::from(is_ipv6)], 0, 0, 0], body].concat();
-    let sum = checksum::finish(checksum::of_slice(&message));
-    message[2..4].copy_from_slice(&sum.to_be_bytes());
-    message.resize(length.max(message.len()), 0);
-    message
-}
-
-/// Returns the body of an ICMP or ICMPv6 message, if it is an echo reply.
-pub fn echo_reply_body(is_ipv6: bool, message: &[u8]) -> Option<&[u8]> {
-    message.get(4..).filter(|_| message[0] == ECHO_REPLY[usize::from(is_ipv6)])
+/// Returns the ethertype of an IPv4 or IPv6 packet.
+pub fn ethertype(packet: &[u8]) -> u16 {
+    let is_ipv6 = packet.first().is_some_and(|first| first >> 4 == 6);
+    (if is_ipv6 { libc::ETH_P_IPV6 } else { libc::ETH_P_IP }) as u16
 }
 
 /// Returns the protocol number of pings to `address`.
@@ -51,7 +39,7 @@ pub fn packet(
             let ([high, low], addresses) =
                 ((length + 20).to_be_bytes(), [from.octets(), to.octets()].concat());
             let mut header = vec![0x45, 0, high, low, m, n, 0x40, 0, TTL, protocol, 0, 0];
-            let sum = checksum::finish(checksum::of_slice(&header) + checksum::of_slice(&addresses));
+            let sum = checksum(&[&header[..], &addresses].concat());
             header[10..].copy_from_slice(&sum.to_be_bytes());
             (header, addresses)
         }
@@ -65,8 +53,33 @@ pub fn packet(
         let at = if protocol == UDP { 6 } else { 2 };
         payload[at..at + 2].fill(0);
         let covered = [&addresses[..], &[0, protocol], &length.to_be_bytes(), &payload].concat();
-        payload[at..at + 2]
-            .copy_from_slice(&checksum::finish_udp(checksum::of_slice(&covered)).to_be_bytes());
+        // In UDP, 0 means "no checksum", so the equivalent 0xffff is sent (RFC 768).
+        let sum = match checksum(&covered) {
+            0 => 0xffff,
+            sum => sum,
+        };
+        payload[at..at + 2].copy_from_slice(&sum.to_be_bytes());
     }
     Some([header, addresses, payload].concat())
+}
+
+/// Computes the Internet checksum (RFC 1071).
+pub(crate) fn checksum(bytes: &[u8]) -> u16 {
+    let word = |pair: &[u8]| u16::from_be_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]);
+    let add = |sum: u16, word: u16| {
+        let (sum, carry) = sum.overflowing_add(word);
+        sum + u16::from(carry)
+    };
+    !bytes.chunks(2).map(word).fold(0, add)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checksum_matches_rfc_1071_and_pads_an_odd_length() {
+        assert_eq!(checksum(&[0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7]), !0xddf2);
+        assert_eq!(checksum(&[0x00, 0x01, 0xf2]), !0xf201);
+    }
 }

@@ -25,7 +25,6 @@ use phalanx_linux::{Link as Interface, Netdev, Netlink, has_checksum_offload};
 use crate::attach::bpf_link::Link;
 use crate::attach::egresses::Egresses;
 use crate::attach::tc_filter::Filters;
-use crate::attach::{attached_program, receive_offloads};
 use crate::load::pins;
 use crate::load::programs::Programs;
 use crate::{Config, Hook, StartError};

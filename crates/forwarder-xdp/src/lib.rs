@@ -62,7 +62,7 @@ use maps::peer_macs::PeerMacs;
 use maps::plan::client_routes::ClientRoutes;
 use maps::plan::slot_table::{self, SlotTable};
 use maps::plan::writer::{HostState, Names, Writer};
-use maps::{Kind, Maps, now_ms, traffic_stats};
+use maps::{Kind, Maps, now_ms, syscalls, traffic_stats};
 use phalanx_flow::decide::DropReason;
 use phalanx_flow::{BackendId, FlowEntry, FlowKey};
 use phalanx_forwarder::engine::{CompiledPlan, Engine, TableLimits};
@@ -424,7 +424,7 @@ impl XdpForwarder {
 
     /// Returns the id of that program, by which other programs and tools can find it.
     pub fn program_id(&self) -> io::Result<u32> {
-        map_syscalls::program_id(&lock(&self.attached).as_ref().ok_or(io::ErrorKind::NotConnected)?.entry)
+        syscalls::program_id(&lock(&self.attached).as_ref().ok_or(io::ErrorKind::NotConnected)?.entry)
     }
 
     /// Stops the forwarder, but leaves pinned programs attached and their maps intact.

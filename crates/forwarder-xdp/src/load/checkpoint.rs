@@ -34,11 +34,11 @@ impl Checkpoint {
     pub(crate) fn open(directory: &Path) -> io::Result<Self> {
         let path = directory.join(NAME);
         let c_path = CString::new(path.as_os_str().as_bytes())?;
-        let fd: OwnedFd = match map_syscalls::open_pin(&c_path) {
+        let fd: OwnedFd = match syscalls::open_pin(&c_path) {
             Ok(fd) => fd,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let fd = map_syscalls::create_array(size_of::<u32>() as u32, size_of::<Value>() as u32, 1)?;
-                map_syscalls::pin(&fd, &c_path)?;
+                let fd = syscalls::create_array(size_of::<u32>() as u32, size_of::<Value>() as u32, 1)?;
+                syscalls::pin(&fd, &c_path)?;
                 fd
             }
             Err(error) => return Err(error),

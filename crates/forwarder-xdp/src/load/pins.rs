@@ -122,7 +122,7 @@ pub(crate) fn filter_pin(pins: &Path, interface: &str) -> PathBuf {
 pub(crate) fn replace(fd: &OwnedFd, pin: &Path) -> io::Result<()> {
     let new = pin.with_file_name("new");
     let _ = std::fs::remove_file(&new);
-    map_syscalls::pin_at(fd, &new)?;
+    syscalls::pin_at(fd, &new)?;
     std::fs::rename(new, pin)
 }
 

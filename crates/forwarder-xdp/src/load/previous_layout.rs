@@ -92,7 +92,7 @@ impl PreviousFlows {
         if !has_own_maps {
             let unchanged = PINNED_MAPS.into_iter().filter(|name| !CHANGED_MAPS.contains(name));
             for name in unchanged.chain([checkpoint::NAME]).filter(|name| previous.join(name).exists()) {
-                map_syscalls::pin_at(&map_syscalls::open_path(&previous.join(name))?, &current.join(name))?;
+                syscalls::pin_at(&syscalls::open_path(&previous.join(name))?, &current.join(name))?;
             }
         }
         let backends = |directory: &Path| pins::info(&directory.join(BACKENDS)).map(|info| info.id());
@@ -165,7 +165,7 @@ fn convert_slots(previous: &SlotMap, services: &Map<ServiceMapKey, ServiceValue>
 }
 
 fn convert_pools(previous: &Map<u32, SourcePool>) -> io::Result<Map<u32, SourcePool>> {
-    let pools = Map::create(map_syscalls::ARRAY, SOURCE_POOLS, SERVICE_KEYS, 0)?;
+    let pools = Map::create(syscalls::ARRAY, SOURCE_POOLS, SERVICE_KEYS, 0)?;
     for key in previous.keys()? {
         pools.put(&key, &previous.get(&key)?.unwrap_or(SourcePool::NONE))?;
     }

@@ -82,7 +82,7 @@ impl Attached {
             return;
         }
         let renewed = std::fs::create_dir_all(tables(&pins.directory))
-            .and_then(|()| missing.iter().try_for_each(|(path, id)| map_syscalls::pin_by_id(*id, path)));
+            .and_then(|()| missing.iter().try_for_each(|(path, id)| syscalls::pin_by_id(*id, path)));
         match renewed {
             Ok(()) => tracing::warn!(
                 directory = %pins.directory.display(),

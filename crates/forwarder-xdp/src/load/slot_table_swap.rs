@@ -52,7 +52,7 @@ impl StageLoader {
         for (name, map) in loaded.programs.ebpf.maps() {
             // Sections such as `.rodata` are constants, which each load may have for itself.
             if !name.starts_with('.') && name != slot_table::NAME {
-                maps.push((name.to_owned(), map_syscalls::data(map)?.fd().as_fd().try_clone_to_owned()?));
+                maps.push((name.to_owned(), syscalls::data(map)?.fd().as_fd().try_clone_to_owned()?));
             }
         }
         Ok(Self {
@@ -73,7 +73,7 @@ impl StageLoader {
         loader.verifier_log_level(VerifierLogLevel::STATS);
         let maps = self.maps.iter().map(|(name, fd)| (name.as_str(), fd));
         for (name, fd) in maps.chain([(slot_table::NAME, table.fd())]) {
-            map_syscalls::pin_at(fd, &staging.0.join(name))?;
+            syscalls::pin_at(fd, &staging.0.join(name))?;
             loader.map_pin_path(name, staging.0.join(name));
         }
         let mut ebpf = loader.load(&self.object).map_err(|error| io::Error::other(chain(&error)))?;

@@ -54,7 +54,7 @@ pub(crate) const fn size_for(pages: u32) -> u32 {
 
 /// Creates a table of this many pages.
 pub(crate) fn create(pages: u32) -> io::Result<SlotMap> {
-    Map::create(map_syscalls::ARRAY, NAME, pages * PAGE_WORDS, map_syscalls::MMAPABLE)
+    Map::create(syscalls::ARRAY, NAME, pages * PAGE_WORDS, syscalls::MMAPABLE)
 }
 
 /// The map, and the state of each of its blocks.
@@ -106,7 +106,7 @@ pub(crate) struct Inventory {
 
 impl SlotTable {
     pub(crate) fn open(ebpf: &Ebpf) -> io::Result<Self> {
-        let data = map_syscalls::data(ebpf.map(NAME).ok_or(io::ErrorKind::NotFound)?)?;
+        let data = syscalls::data(ebpf.map(NAME).ok_or(io::ErrorKind::NotFound)?)?;
         let pages = data.info().map_err(io::Error::other)?.max_entries() / PAGE_WORDS;
         Ok(Self {
             map: Arc::new(Map::new(data)?),

@@ -5,7 +5,7 @@
 use libfuzzer_sys::fuzz_target;
 use phalanx_replication::codec::{FrameDecoder, encode};
 
-fn decode(pieces: &[&[u8]]) -> Vec<phalanx_replication::codec::Frame> {
+fn decode(pieces: &[&[u8]]) -> Vec<phalanx_replication::codec::PeerFrame> {
     let mut decoder = FrameDecoder::new();
     let mut frames = Vec::new();
     for piece in pieces {

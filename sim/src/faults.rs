@@ -10,7 +10,7 @@ use std::sync::Arc;
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_membership::{MemberView, View};
-use phalanx_replication::codec::{Frame, Item, Signal};
+use phalanx_replication::codec::{Item, PeerFrame, Signal};
 
 /// A planted fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -370,15 +370,19 @@ pub(crate) fn view(fault: Option<Fault>, view: Arc<View>, before: &View) -> Arc<
 }
 
 /// Applies a fault to an outgoing frame. Returns the frame to send, and a forged reply for the sender.
-pub(crate) fn frame(fault: Fault, local: MemberId, frame: Frame) -> (Option<Frame>, Option<Frame>) {
-    let keep = |frame: Frame, wanted: fn(&Item) -> bool| match frame {
-        Frame::Batch { seq, items } => {
-            Frame::Batch { seq, items: items.into_iter().filter(wanted).collect() }
+pub(crate) fn frame(
+    fault: Fault,
+    local: MemberId,
+    frame: PeerFrame,
+) -> (Option<PeerFrame>, Option<PeerFrame>) {
+    let keep = |frame: PeerFrame, wanted: fn(&Item) -> bool| match frame {
+        PeerFrame::Batch { seq, items } => {
+            PeerFrame::Batch { seq, items: items.into_iter().filter(wanted).collect() }
         }
         other => other,
     };
     match Some(fault).filter(|fault| fault.concerns(local)) {
-        Some(Fault::DroppedAck) if matches!(frame, Frame::Signal(Signal::Ack { .. })) => (None, None),
+        Some(Fault::DroppedAck) if matches!(frame, PeerFrame::Signal(Signal::Ack { .. })) => (None, None),
         Some(Fault::ForgottenBackup) => {
             (Some(keep(frame, |item| !matches!(item, Item::Associate { cache: false, .. }))), None)
         }
@@ -386,16 +390,16 @@ pub(crate) fn frame(fault: Fault, local: MemberId, frame: Frame) -> (Option<Fram
             (Some(keep(frame, |item| !matches!(item, Item::Touch { .. }))), None)
         }
         Some(Fault::IdleNotAsked) => {
-            let Frame::Batch { seq, items } = frame else { return (Some(frame), None) };
+            let PeerFrame::Batch { seq, items } = frame else { return (Some(frame), None) };
             let items = items.into_iter().map(|item| match item {
                 Item::IdleReply { key, created_at, .. } => Item::IdleReply { key, created_at, idle_ms: None },
                 other => other,
             });
-            (Some(Frame::Batch { seq, items: items.collect() }), None)
+            (Some(PeerFrame::Batch { seq, items: items.collect() }), None)
         }
         Some(Fault::TransferLost) => match frame {
-            Frame::Chunk { id, .. } => {
-                (None, Some(Frame::Signal(Signal::ChunkAck { id, refused: Vec::new() })))
+            PeerFrame::Chunk { id, .. } => {
+                (None, Some(PeerFrame::Signal(Signal::ChunkAck { id, refused: Vec::new() })))
             }
             other => (Some(other), None),
         },

@@ -102,7 +102,7 @@ impl AdminSource for Fake {
 
     async fn doctor(self: Arc<Self>, _: Freshness) -> DoctorReport {
         let finding = Finding {
-            outcome: Outcome::Failed,
+            outcome: DoctorOutcome::Failed,
             seen_by: vec![1],
             subject: Subject::member(2),
             detail: "no reply".into(),
@@ -112,7 +112,7 @@ impl AdminSource for Fake {
         let check =
             DoctorCheck { name, description, passed: 0, failed: 1, untested: 1, findings: vec![finding] };
         DoctorReport {
-            outcome: Outcome::Failed,
+            outcome: DoctorOutcome::Failed,
             age_ms: 0,
             members: vec![1],
             missing: vec![2],
@@ -402,9 +402,9 @@ impl AdminSource for Fake {
         (name == "web" || !self.ready).then_some(ServiceHealth { serving, reason })
     }
 
-    fn health(&self) -> Health {
+    fn health(&self) -> HealthResponse {
         let reasons = if self.ready { vec![] } else { vec!["the forwarder is not responding".to_owned()] };
-        Health {
+        HealthResponse {
             ready: self.ready,
             safe_to_lose: false,
             reasons,

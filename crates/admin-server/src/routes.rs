@@ -10,7 +10,7 @@ use axum::extract::{Query, RawQuery, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use phalanx_admin::{
-    AdminSource, Changes, Explain, FlowQuery, Freshness, Health, Members, Overview, Problem, Services,
+    AdminSource, Changes, Explain, FlowQuery, Freshness, HealthResponse, Members, Overview, Problem, Services,
 };
 
 use crate::bodies::large_response;
@@ -106,11 +106,13 @@ pub(crate) async fn explain<S: AdminSource>(
     path = "/healthz",
     security(()),
     responses(
-        (status = 200, description = "The member is ready", body = Health),
-        (status = 503, description = "The member is not ready; `reasons` lists why", body = Health),
+        (status = 200, description = "The member is ready", body = HealthResponse),
+        (status = 503, description = "The member is not ready; `reasons` lists why", body = HealthResponse),
     )
 )]
-pub(crate) async fn health<S: AdminSource>(State(source): State<Arc<S>>) -> (StatusCode, Json<Health>) {
+pub(crate) async fn health<S: AdminSource>(
+    State(source): State<Arc<S>>,
+) -> (StatusCode, Json<HealthResponse>) {
     let health = source.health();
     let status = if health.ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (status, Json(health))

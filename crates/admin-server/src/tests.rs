@@ -75,7 +75,7 @@ async fn responses_round_trip_through_json() {
     assert!(get::<Services>("/v1/services?x&wait=true").await.coverage.is_some());
     assert_eq!(get::<Overview>("/v1/status").await, Arc::clone(&source).overview(Freshness::Recent).await);
     assert_eq!(get::<Changes>("/v1/changes").await, source.changes());
-    assert_eq!(get::<Health>("/healthz").await, source.health());
+    assert_eq!(get::<HealthResponse>("/healthz").await, source.health());
 }
 
 #[tokio::test]
@@ -111,7 +111,7 @@ async fn invalid_query_names_parameter_and_fix() {
 async fn healthz_returns_503_when_not_ready() {
     let (status, body) = ask("GET", "/healthz", false).await;
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
-    assert_eq!(serde_json::from_str::<Health>(&body).unwrap().reasons.len(), 1);
+    assert_eq!(serde_json::from_str::<HealthResponse>(&body).unwrap().reasons.len(), 1);
 }
 
 #[tokio::test]

@@ -13,7 +13,7 @@ use crate::orders::{Done, ForgetOrder, LeaveOrder, Order};
 use crate::overview::{Overview, Reload};
 use crate::problem_types::ClusterProblems;
 use crate::top_types::{TopClients, TopQuery};
-use crate::types::{Changes, Explain, Health, Members, ServiceHealth, Services};
+use crate::types::{Changes, Explain, HealthResponse, Members, ServiceHealth, Services};
 
 /// An action that an operator requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -129,7 +129,7 @@ pub trait AdminSource: Send + Sync + 'static {
     /// Explains a flow. It may query peers for their records, but must finish within a few seconds.
     fn explain(self: Arc<Self>, flow: FlowQuery) -> impl Future<Output = Explain> + Send;
     /// Returns whether this member is ready, and whether it is safe to lose.
-    fn health(&self) -> Health;
+    fn health(&self) -> HealthResponse;
     /// Returns whether this member's site serves a service, without blocking. It is `None` if the member is ready and knows
     /// no such service.
     fn service_health(&self, name: &str, backends: BackendCondition) -> Option<ServiceHealth>;

@@ -9,7 +9,7 @@ use crate::problem_types::Subject;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DoctorReport {
     /// The worst outcome of any check.
-    pub outcome: Outcome,
+    pub outcome: DoctorOutcome,
     /// How long ago the oldest of the tests ended, in milliseconds. A read-only client may get earlier results.
     pub age_ms: u64,
     /// The members that ran the tests.
@@ -43,7 +43,7 @@ pub struct DoctorCheck {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Finding {
     /// Whether the test passed.
-    pub outcome: Outcome,
+    pub outcome: DoctorOutcome,
     /// The members that had this result. "This member" in `detail` means them.
     pub seen_by: Vec<u32>,
     /// What was tested.
@@ -57,7 +57,8 @@ pub struct Finding {
 /// Whether a test passed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum Outcome {
+#[schema(as = Outcome)]
+pub enum DoctorOutcome {
     /// The test found a fault.
     Failed,
     /// The test could not be run, or had no clear result.
@@ -68,9 +69,13 @@ pub enum Outcome {
 
 impl DoctorCheck {
     /// The worst outcome, or `None` if there was nothing to test.
-    pub fn outcome(&self) -> Option<Outcome> {
-        [(self.failed, Outcome::Failed), (self.untested, Outcome::Untested), (self.passed, Outcome::Passed)]
-            .into_iter()
-            .find_map(|(count, outcome)| (count > 0).then_some(outcome))
+    pub fn outcome(&self) -> Option<DoctorOutcome> {
+        [
+            (self.failed, DoctorOutcome::Failed),
+            (self.untested, DoctorOutcome::Untested),
+            (self.passed, DoctorOutcome::Passed),
+        ]
+        .into_iter()
+        .find_map(|(count, outcome)| (count > 0).then_some(outcome))
     }
 }

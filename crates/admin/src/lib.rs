@@ -15,7 +15,7 @@
 //! | `GET /v1/doctor` | [`DoctorReport`] |
 //! | `GET /v1/changes` | [`Changes`] |
 //! | `GET /v1/explain?src=IP:PORT&dst=IP:PORT&protocol=tcp` | [`Explain`] |
-//! | `GET /healthz` | [`Health`]; status 503 while the member is not ready |
+//! | `GET /healthz` | [`HealthResponse`]; status 503 while the member is not ready |
 //! | `GET /healthz/services/{name}` | [`ServiceHealth`]; status 503 while clients should use another site |
 //! | `GET /metrics` | the [`metrics`], for Prometheus |
 //! | `GET /v1/actions` | [`Actions`]: whether this listener accepts the POST routes |
@@ -63,7 +63,7 @@ pub use connection_types::{
     ConnectionStatus, Connections,
 };
 pub use daemon_interface::{AdminSource, BackendCondition, FlowQuery, Freshness, OperatorAction, Refusal};
-pub use doctor_types::{DoctorCheck, DoctorReport, Finding, Outcome};
+pub use doctor_types::{DoctorCheck, DoctorOutcome, DoctorReport, Finding};
 pub use duration::rough_duration;
 pub use event_types::{Event, EventKind, EventQuery, EventSummary, Events};
 pub use member_names::{FIRST_DERIVED_ID, MemberNames};
@@ -82,7 +82,7 @@ pub use takeover_types::{Takeover, TakeoverState};
 pub use top_types::{TopClient, TopClients, TopQuery};
 pub use types::{Announcement, VipStatus};
 pub use types::{
-    BackendHealth, BackendStatus, Change, ChangeLevel, Changes, ErrorBody, Explain, Health, Holder,
+    BackendHealth, BackendStatus, Change, ChangeLevel, Changes, ErrorBody, Explain, HealthResponse, Holder,
     LostMember, MemberStatus, Members, Override, Ranked, ServiceHealth, ServiceStatus, Services, SiteLink,
     SiteStatus, Traffic,
 };

@@ -11,7 +11,9 @@ use crate::block_types::BlockStatus;
 use crate::catalog_types::CatalogStatus;
 use crate::problem_types::ClusterProblems;
 use crate::takeover_types::Takeover;
-use crate::types::{Coverage, Health, LostMember, Occupancy, Override, Rates, SiteStatus, Usage, VipStatus};
+use crate::types::{
+    Coverage, HealthResponse, LostMember, Occupancy, Override, Rates, SiteStatus, Usage, VipStatus,
+};
 
 /// The response of `/v1/status`: an overview of the member and its cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -33,7 +35,7 @@ pub struct Overview {
     /// The time since the responding member's daemon started.
     pub uptime_ms: u64,
     /// Whether the responding member is ready and safe to lose, as in `/healthz`.
-    pub health: Health,
+    pub health: HealthResponse,
     /// The responding member's current warnings, one sentence each.
     pub warnings: Vec<String>,
     /// The problems of all members, as in `/v1/problems`.

@@ -607,7 +607,8 @@ pub struct Holder {
 
 /// The response of `/healthz`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct Health {
+#[schema(as = Health)]
+pub struct HealthResponse {
     /// True if routers may send packets here. The member forwards them, or hands them off to one that does.
     pub ready: bool,
     /// True if no connection would break if this member failed now.

@@ -17,7 +17,7 @@ use phalanx_config::{Config, Seed, ServiceSpec};
 use phalanx_flow::decide::Outcome;
 use phalanx_forwarder::Forwarder;
 use phalanx_linux::ping::{Ping, PingSocket};
-use phalanx_linux::{DiscoverySocket, Link, Lookup, Netlink, ResolvedRoute, RouteKind};
+use phalanx_linux::{DiscoverySocket, Lookup, Netlink, NetworkLink, ResolvedRoute, RouteKind};
 use phalanx_membership::Sign;
 
 use crate::bgp_speaker::has_installed_default_route;
@@ -103,7 +103,7 @@ impl Worker {
     /// Runs one round.
     fn look(&mut self) -> Vec<Sign> {
         let links = self.netlink.links().unwrap_or_default();
-        let is_usable = |link: &&Link| link.up && link.running && self.interfaces.contains(&link.name);
+        let is_usable = |link: &&NetworkLink| link.up && link.running && self.interfaces.contains(&link.name);
         let usable: Vec<u32> = links.iter().filter(is_usable).map(|link| link.index).collect();
         if usable.is_empty() {
             sleep(RESOLUTION_TIME);
@@ -165,7 +165,7 @@ impl Worker {
     }
 
     /// Pings a VIP, unless its next hop has not replied.
-    fn ping(&mut self, vip: IpAddr, hop: &ResolvedRoute, links: &[Link]) -> Option<Ping> {
+    fn ping(&mut self, vip: IpAddr, hop: &ResolvedRoute, links: &[NetworkLink]) -> Option<Ping> {
         let to = self.netlink.neighbour(hop.index, hop.gateway.unwrap_or(vip)).ok()??.usable_mac()?;
         let from = links.iter().find(|link| link.index == hop.index)?.mac?;
         // A host that has the VIP prefers it as the source, and a forwarder does not answer that.
@@ -186,7 +186,7 @@ impl Worker {
     }
 
     /// Only the seeds' hellos count, because other clusters on the LAN may have the same name.
-    fn hello_signs(&self, links: &[Link]) -> Vec<Sign> {
+    fn hello_signs(&self, links: &[NetworkLink]) -> Vec<Sign> {
         let mut buffer = [0; FRAME_BYTES];
         let mut signs = Vec::new();
         for _ in 0..FRAMES_AT_ONCE {

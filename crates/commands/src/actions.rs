@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use hyper::{Method, StatusCode};
-use phalanx_admin::{Done, Health, LeaveOrder, Order, Reload};
+use phalanx_admin::{Done, HealthResponse, LeaveOrder, Order, Reload};
 
 use crate::client::{Client, Request, failure_after};
 use crate::drain_progress::awaits_routers;
@@ -293,7 +293,7 @@ async fn print_progress(client: &Client) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         // Ignore errors here: the leave request itself reports them.
-        let Ok(Health { mut reasons, .. }) = wait::health(client).await else { continue };
+        let Ok(HealthResponse { mut reasons, .. }) = wait::health(client).await else { continue };
         if reasons.is_empty()
             && let Ok(status) = client.call::<phalanx_admin::Overview>(Request::get("/v1/status")).await
         {

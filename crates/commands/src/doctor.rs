@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use phalanx_admin::{DoctorReport, Outcome};
+use phalanx_admin::{DoctorOutcome, DoctorReport};
 
 use crate::client::Request;
 use crate::query::show_from;
@@ -33,8 +33,8 @@ pub(crate) async fn doctor(Doctor { all, daemon }: &Doctor) -> anyhow::Result<Ex
         })
         .await?;
     Ok(match report.outcome {
-        Outcome::Failed if printed == ExitCode::SUCCESS => ExitCode::from(EXIT_FAILED),
-        Outcome::Untested if printed == ExitCode::SUCCESS => ExitCode::from(EXIT_UNTESTED),
+        DoctorOutcome::Failed if printed == ExitCode::SUCCESS => ExitCode::from(EXIT_FAILED),
+        DoctorOutcome::Untested if printed == ExitCode::SUCCESS => ExitCode::from(EXIT_UNTESTED),
         _ => printed,
     })
 }

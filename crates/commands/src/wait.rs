@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use phalanx_admin::{Health, Members};
+use phalanx_admin::{HealthResponse, Members};
 use phalanx_config::printable;
 
 use crate::Connection;
@@ -53,14 +53,14 @@ pub(crate) async fn wait(args: &WaitArgs) -> anyhow::Result<ExitCode> {
         (false, true) => "ready and safe to lose",
         (false, false) => "ready",
     };
-    let is_reached = |health: &Health| {
+    let is_reached = |health: &HealthResponse| {
         if args.replicated { health.replicated } else { health.ready && (health.safe_to_lose || !args.safe) }
     };
     let started = Instant::now();
     let (mut reported, mut reported_at) = (String::new(), started);
     loop {
         let obstacle = match health(&client).await {
-            Ok(Health { lacks_peering: Some(why), .. }) if args.peered => printable(&why),
+            Ok(HealthResponse { lacks_peering: Some(why), .. }) if args.peered => printable(&why),
             Ok(health) if is_reached(&health) => {
                 return Ok(print(&format!("the member is {goal}\n")));
             }
@@ -88,7 +88,7 @@ async fn is_alone(client: &Client) -> bool {
 }
 
 /// Returns the response of `/healthz`, which has the same body with status 200 and 503.
-pub(crate) async fn health(client: &Client) -> anyhow::Result<Health> {
+pub(crate) async fn health(client: &Client) -> anyhow::Result<HealthResponse> {
     let response = client.send(Request::get("/healthz").timeout(REQUEST_TIMEOUT)).await?;
     client.parse(&response).map_err(|_| client.refusal(&response))
 }

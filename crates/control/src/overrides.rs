@@ -48,7 +48,7 @@ pub const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The backend, member, site or prefix that an override applies to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Subject {
+pub enum OverrideSubject {
     /// A backend, by its service's identity and its own.
     Backend(ServiceKey, BackendKey),
     /// A member.
@@ -140,7 +140,7 @@ const MAX_LAG: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OverrideRequest {
     /// The backend or member to override.
-    pub subject: Subject,
+    pub subject: OverrideSubject,
     /// The value to set.
     pub value: OverrideValue,
     /// The operator who made the request.
@@ -159,7 +159,7 @@ pub struct OverrideRequest {
 /// **Outputs**: [`poll_due`](Self::poll_due).
 #[derive(Clone, Debug, Default)]
 pub struct Overrides {
-    records: BTreeMap<Subject, Override>,
+    records: BTreeMap<OverrideSubject, Override>,
     /// The suspensions of each site. They travel and are stored with the overrides, but no operator sets one.
     suspensions: BTreeMap<(String, Suspension), SuspensionRecord>,
     names: ServiceNames,
@@ -182,15 +182,15 @@ impl Overrides {
     }
 
     /// Formats a subject for messages.
-    pub fn describe(&self, subject: &Subject) -> String {
+    pub fn describe(&self, subject: &OverrideSubject) -> String {
         match subject {
-            Subject::Backend(service, backend) => {
+            OverrideSubject::Backend(service, backend) => {
                 format!("backend {backend} of service {}", self.names.name(*service))
             }
-            Subject::Member(id) => format!("member {id}"),
-            Subject::Site(name) => format!("site {name}"),
-            Subject::Block(Block { service: None, prefix }) => format!("{prefix} in all services"),
-            Subject::Block(Block { service: Some(service), prefix }) => {
+            OverrideSubject::Member(id) => format!("member {id}"),
+            OverrideSubject::Site(name) => format!("site {name}"),
+            OverrideSubject::Block(Block { service: None, prefix }) => format!("{prefix} in all services"),
+            OverrideSubject::Block(Block { service: Some(service), prefix }) => {
                 format!("{prefix} in service {}", self.names.name(*service))
             }
         }
@@ -242,7 +242,7 @@ impl Overrides {
 
     /// Merges another member's records. For each subject, the record with the higher version wins. Returns the subjects
     /// whose override has changed.
-    pub fn merge(&mut self, now: Instant, mut received: WireOverrides) -> Vec<Subject> {
+    pub fn merge(&mut self, now: Instant, mut received: WireOverrides) -> Vec<OverrideSubject> {
         let mut changed = self.merge_blocks(now, std::mem::take(&mut received.blocks));
         changed.extend(self.merge_sites(now, std::mem::take(&mut received.sites)));
         self.merge_suspensions(std::mem::take(&mut received.suspensions));
@@ -254,10 +254,10 @@ impl Overrides {
                 continue;
             }
             let subject = match (subject, identity) {
-                (WireSubject::Member(id), _) => Subject::Member(id),
+                (WireSubject::Member(id), _) => OverrideSubject::Member(id),
                 (WireSubject::Backend(name, address), Some(WireIdentity { service, .. })) => {
                     self.names.learn(service, &name);
-                    Subject::Backend(service, BackendKey { address, port })
+                    OverrideSubject::Backend(service, BackendKey { address, port })
                 }
                 (WireSubject::Backend(..), None) => continue,
             };
@@ -279,7 +279,9 @@ impl Overrides {
         self.merge_replaced_weights(now, replaced_weights);
         self.evict(now);
         // A peer may still have a block's record that was evicted here.
-        changed.retain(|subject| !matches!(subject, Subject::Block(_)) || self.records.contains_key(subject));
+        changed.retain(|subject| {
+            !matches!(subject, OverrideSubject::Block(_)) || self.records.contains_key(subject)
+        });
         changed
     }
 
@@ -301,13 +303,13 @@ impl Overrides {
                 resets_in_ms: record.resets.map(left),
             };
             let (service, BackendKey { address, port }) = match *subject {
-                Subject::Backend(service, backend) => (service, backend),
-                Subject::Member(id) => {
+                OverrideSubject::Backend(service, backend) => (service, backend),
+                OverrideSubject::Member(id) => {
                     wire.records.push(encode(WireSubject::Member(id)));
                     wire.identities.push(None);
                     continue;
                 }
-                Subject::Site(ref name) => {
+                OverrideSubject::Site(ref name) => {
                     wire.sites.push(WireSite {
                         name: name.clone(),
                         version: record.version,
@@ -317,7 +319,7 @@ impl Overrides {
                     });
                     continue;
                 }
-                Subject::Block(block) => {
+                OverrideSubject::Block(block) => {
                     wire.blocks.push(self.block_to_wire(block, record, record.ends.map(left)));
                     continue;
                 }
@@ -335,7 +337,7 @@ impl Overrides {
     }
 
     /// Returns the expiries and drain deadlines that have passed since the previous call.
-    pub fn poll_due(&mut self, now: Instant) -> Vec<(Subject, Due)> {
+    pub fn poll_due(&mut self, now: Instant) -> Vec<(OverrideSubject, Due)> {
         let since = self.polled_at.replace(now);
         let is_new =
             |at: &Option<Instant>| at.is_some_and(|at| at <= now && since.is_none_or(|since| since < at));
@@ -354,7 +356,7 @@ impl Overrides {
     }
 
     /// Returns the active override of `subject`.
-    pub fn get(&self, now: Instant, subject: &Subject) -> Option<&Override> {
+    pub fn get(&self, now: Instant, subject: &OverrideSubject) -> Option<&Override> {
         self.records.get(subject).filter(|record| record.is_active(now))
     }
 
@@ -366,12 +368,12 @@ impl Overrides {
     }
 
     /// Returns the record of `subject`, also if it was cleared or has expired.
-    pub fn latest(&self, subject: &Subject) -> Option<&Override> {
+    pub fn latest(&self, subject: &OverrideSubject) -> Option<&Override> {
         self.records.get(subject)
     }
 
     /// Iterates over the active overrides.
-    pub fn active(&self, now: Instant) -> impl Iterator<Item = (&Subject, &Override)> {
+    pub fn active(&self, now: Instant) -> impl Iterator<Item = (&OverrideSubject, &Override)> {
         self.records.iter().filter(move |(_, record)| record.is_active(now))
     }
 
@@ -382,7 +384,7 @@ impl Overrides {
 
     /// Returns a member's effective weight, given the weight in its file.
     pub fn weight_of(&self, now: Instant, member: MemberId, configured: u32) -> u32 {
-        match self.get(now, &Subject::Member(member.0)).map(|record| record.value) {
+        match self.get(now, &OverrideSubject::Member(member.0)).map(|record| record.value) {
             None | Some(OverrideValue::File | OverrideValue::Block) => configured,
             Some(OverrideValue::Drain) => 0,
             Some(OverrideValue::Weight(weight)) => weight,
@@ -393,7 +395,7 @@ impl Overrides {
     pub fn overdue(&self, now: Instant, service: ServiceKey) -> Vec<BackendKey> {
         let due = self.records.iter().filter(|(_, record)| record.is_resetting(now));
         due.filter_map(|(subject, _)| match subject {
-            Subject::Backend(key, backend) if *key == service => Some(*backend),
+            OverrideSubject::Backend(key, backend) if *key == service => Some(*backend),
             _ => None,
         })
         .collect()
@@ -411,10 +413,10 @@ impl Overrides {
 
     /// Forgets the names of the services that are neither configured nor the subject of a record.
     fn prune_names(&mut self) {
-        let service = |subject: &Subject| match subject {
-            Subject::Backend(service, _) => Some(*service),
-            Subject::Block(block) => block.service,
-            Subject::Member(_) | Subject::Site(_) => None,
+        let service = |subject: &OverrideSubject| match subject {
+            OverrideSubject::Backend(service, _) => Some(*service),
+            OverrideSubject::Block(block) => block.service,
+            OverrideSubject::Member(_) | OverrideSubject::Site(_) => None,
         };
         let needed: BTreeSet<ServiceKey> = self.records.keys().filter_map(service).collect();
         self.names.prune(|service| needed.contains(service));

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use phalanx_admin::{Done, Order, Refusal, VipStatus};
 use phalanx_config::{MAX_WEIGHT, OnRecovery, Protocol, ServiceSpec};
 use phalanx_control::overrides::{
-    Cause, MAX_DURATION, Override, OverrideExchange, OverrideRequest, OverrideValue, Subject, operator,
+    Cause, MAX_DURATION, Override, OverrideExchange, OverrideRequest, OverrideSubject, OverrideValue,
+    operator,
 };
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
@@ -45,12 +46,12 @@ enum Target<'a> {
 }
 
 impl Target<'_> {
-    fn subjects(&self) -> Vec<Subject> {
+    fn subjects(&self) -> Vec<OverrideSubject> {
         match self {
             Self::Backends(service, keys) => {
-                keys.iter().map(|key| Subject::Backend(service.key(), *key)).collect()
+                keys.iter().map(|key| OverrideSubject::Backend(service.key(), *key)).collect()
             }
-            Self::Member(id) => vec![Subject::Member(id.0)],
+            Self::Member(id) => vec![OverrideSubject::Member(id.0)],
         }
     }
 }
@@ -200,7 +201,7 @@ impl ActionContext<'_> {
                 service.backends.iter().any(|backend| backend.drain && keys.contains(&backend.key()))
             }
             Target::Member(id) => {
-                let set = self.exchange.overrides().get(self.now, &Subject::Member(id.0));
+                let set = self.exchange.overrides().get(self.now, &OverrideSubject::Member(id.0));
                 set.is_some_and(|set| set.value == OverrideValue::Drain)
             }
         }
@@ -266,7 +267,7 @@ impl ActionContext<'_> {
             return Ok(());
         }
         let has_failed = |backend: &&BackendKey| {
-            let subject = Subject::Backend(service.key(), **backend);
+            let subject = OverrideSubject::Backend(service.key(), **backend);
             let set = self.exchange.overrides().get(self.now, &subject);
             set.is_some_and(|set| set.cause() == Some(Cause::Failure)) && !self.has_standby_drain(&subject)
         };
@@ -360,7 +361,7 @@ impl ActionContext<'_> {
     /// Returns the drain of `subject` if a request for its host must leave that drain in force.
     ///
     /// That holds for a drain after a failure or a switchover with manual recovery, and with `keep_others` for another operator's drain.
-    fn drain_to_keep(&self, order: &Order, subject: &Subject) -> Option<&Override> {
+    fn drain_to_keep(&self, order: &Order, subject: &OverrideSubject) -> Option<&Override> {
         let set = self.exchange.overrides().get(self.now, subject).filter(|_| order.host.is_some())?;
         let is_kept = match set.cause() {
             Some(Cause::Failure) => !self.has_standby_drain(subject),
@@ -377,7 +378,7 @@ impl ActionContext<'_> {
         is_kept.then_some(set)
     }
 
-    fn warn_of_kept_drain(&self, subject: &Subject, set: &Override) -> String {
+    fn warn_of_kept_drain(&self, subject: &OverrideSubject, set: &Override) -> String {
         let overrides = self.exchange.overrides();
         let why = match set.cause() {
             Some(_) => "has failed".to_owned(),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use phalanx_admin::{ClusterProblem, DoctorCheck, DoctorReport, Finding, Outcome, Subject};
+use phalanx_admin::{ClusterProblem, DoctorCheck, DoctorOutcome, DoctorReport, Finding, Subject};
 use phalanx_flow::MemberId;
 
 use crate::checks::{bgp, clients, source_prefix};
@@ -28,20 +28,20 @@ impl Findings {
     }
 
     pub(crate) fn pass(&mut self, subject: Subject, detail: String) {
-        self.add(Outcome::Passed, subject, detail, None);
+        self.add(DoctorOutcome::Passed, subject, detail, None);
     }
 
     /// Adds something that may be intended, and therefore passes.
     pub(crate) fn note(&mut self, subject: Subject, detail: String, remedy: &str) {
-        self.add(Outcome::Passed, subject, detail, Some(remedy));
+        self.add(DoctorOutcome::Passed, subject, detail, Some(remedy));
     }
 
     pub(crate) fn fail(&mut self, subject: Subject, detail: String, remedy: &str) {
-        self.add(Outcome::Failed, subject, detail, Some(remedy));
+        self.add(DoctorOutcome::Failed, subject, detail, Some(remedy));
     }
 
     pub(crate) fn untested(&mut self, subject: Subject, detail: String, remedy: &str) {
-        self.add(Outcome::Untested, subject, detail, Some(remedy));
+        self.add(DoctorOutcome::Untested, subject, detail, Some(remedy));
     }
 
     /// Adds a fault that the daemon has already found.
@@ -66,11 +66,11 @@ impl Findings {
         self.check
     }
 
-    fn add(&mut self, outcome: Outcome, subject: Subject, detail: String, remedy: Option<&str>) {
+    fn add(&mut self, outcome: DoctorOutcome, subject: Subject, detail: String, remedy: Option<&str>) {
         let count = match outcome {
-            Outcome::Passed => &mut self.check.passed,
-            Outcome::Failed => &mut self.check.failed,
-            Outcome::Untested => &mut self.check.untested,
+            DoctorOutcome::Passed => &mut self.check.passed,
+            DoctorOutcome::Failed => &mut self.check.failed,
+            DoctorOutcome::Untested => &mut self.check.untested,
         };
         *count += 1;
         if *count <= MAX_LISTED {
@@ -83,8 +83,8 @@ impl Findings {
 /// Turns a check's failures into untested results, because another fault would cause them too.
 pub(crate) fn void_failures(check: &mut DoctorCheck, remedy: &str) {
     check.untested += std::mem::take(&mut check.failed);
-    for finding in check.findings.iter_mut().filter(|finding| finding.outcome == Outcome::Failed) {
-        finding.outcome = Outcome::Untested;
+    for finding in check.findings.iter_mut().filter(|finding| finding.outcome == DoctorOutcome::Failed) {
+        finding.outcome = DoctorOutcome::Untested;
         finding.remedy = Some(remedy.to_owned());
     }
 }
@@ -133,14 +133,14 @@ pub fn merge(results: BTreeMap<MemberId, Option<(u64, Vec<DoctorCheck>)>>) -> Do
         check
     };
     let checks: Vec<DoctorCheck> = merged.into_iter().map(finish).collect();
-    let outcome = checks.iter().filter_map(DoctorCheck::outcome).min().unwrap_or(Outcome::Untested);
+    let outcome = checks.iter().filter_map(DoctorCheck::outcome).min().unwrap_or(DoctorOutcome::Untested);
     DoctorReport { outcome, age_ms, members, missing, checks }
 }
 
 /// The result of a member whose version lacks a check.
 fn not_in_version(member: u32) -> Finding {
     Finding {
-        outcome: Outcome::Untested,
+        outcome: DoctorOutcome::Untested,
         seen_by: vec![member],
         subject: Subject::default(),
         detail: "this member runs a version that does not have this check".to_owned(),
@@ -148,7 +148,7 @@ fn not_in_version(member: u32) -> Finding {
     }
 }
 
-const fn key(finding: &Finding) -> (Outcome, &Subject, &String) {
+const fn key(finding: &Finding) -> (DoctorOutcome, &Subject, &String) {
     (finding.outcome, &finding.subject, &finding.detail)
 }
 
@@ -166,7 +166,7 @@ mod tests {
     fn equal_results_merge_and_all_are_counted() {
         let report = merge([passes(1, 500), passes(2, 1)].into());
         let check = &report.checks[0];
-        assert_eq!((report.outcome, report.age_ms, check.passed), (Outcome::Passed, 2, 501));
+        assert_eq!((report.outcome, report.age_ms, check.passed), (DoctorOutcome::Passed, 2, 501));
         assert_eq!(check.findings.len(), MAX_LISTED as usize);
         assert_eq!((&check.findings[0].seen_by[..], &check.findings[1].seen_by[..]), (&[1, 2][..], &[1][..]));
     }
@@ -175,9 +175,9 @@ mod tests {
     fn missing_results_never_pass() {
         for other in [None, Some((0, Vec::new()))] {
             let report = merge([passes(1, 1), (MemberId(2), other)].into());
-            assert_eq!((report.outcome, report.checks[0].untested), (Outcome::Untested, 1));
+            assert_eq!((report.outcome, report.checks[0].untested), (DoctorOutcome::Untested, 1));
         }
-        assert_eq!(merge([(MemberId(1), None)].into()).outcome, Outcome::Untested);
+        assert_eq!(merge([(MemberId(1), None)].into()).outcome, DoctorOutcome::Untested);
     }
 
     #[test]
@@ -189,6 +189,6 @@ mod tests {
         let mut findings = Findings::new(MemberId(1), bgp::NAME, "");
         findings.pass(Subject::default(), "established".to_owned());
         let report = merge([(MemberId(1), Some((0, vec![findings.into_check()]))), without].into());
-        assert_eq!((report.outcome, report.checks[0].untested), (Outcome::Passed, 0));
+        assert_eq!((report.outcome, report.checks[0].untested), (DoctorOutcome::Passed, 0));
     }
 }

@@ -2,12 +2,12 @@
 
 use std::net::IpAddr;
 
-use phalanx_linux::{Address, Link, Lookup, Mac, Netlink, ResolvedRoute, RouteKind};
+use phalanx_linux::{Address, Lookup, Mac, Netlink, NetworkLink, ResolvedRoute, RouteKind};
 
 /// The kernel's routes and neighbours, and a snapshot of its interfaces.
 pub(crate) struct Routes {
     pub(crate) netlink: Netlink,
-    links: Vec<Link>,
+    links: Vec<NetworkLink>,
     addresses: Vec<Address>,
 }
 
@@ -43,7 +43,7 @@ impl Routes {
         self.netlink.neighbour(hop.index, hop.gateway.unwrap_or(to)).ok()??.usable_mac()
     }
 
-    pub(crate) fn link(&self, index: u32) -> Option<&Link> {
+    pub(crate) fn link(&self, index: u32) -> Option<&NetworkLink> {
         self.links.iter().find(|link| link.index == index)
     }
 

@@ -9,7 +9,7 @@ use std::num::NonZeroUsize;
 use std::sync::{Arc, mpsc};
 
 use phalanx_forwarder::{FaultCause, InterfaceFault};
-use phalanx_linux::{Link, Netlink, PacketSocket, switch_lro_off_below};
+use phalanx_linux::{Netlink, NetworkLink, PacketSocket, switch_lro_off_below};
 use rustix::net::sockopt::socket_recv_buffer_size;
 
 use crate::error::StartError;
@@ -168,8 +168,8 @@ impl Interfaces {
             );
         }
         match link {
-            Link { up: false, .. } => Err(FaultCause::Down),
-            Link { running: false, .. } => Err(FaultCause::NoCarrier),
+            NetworkLink { up: false, .. } => Err(FaultCause::Down),
+            NetworkLink { running: false, .. } => Err(FaultCause::NoCarrier),
             _ => Ok(()),
         }
     }
@@ -177,7 +177,7 @@ impl Interfaces {
     fn rebind(
         &mut self,
         position: usize,
-        link: &Link,
+        link: &NetworkLink,
         ingress: &mut Ingress,
         selection: &Selection,
     ) -> Result<(), StartError> {
@@ -197,7 +197,7 @@ impl Interfaces {
 
 /// Opens one socket per thread on an interface, in a fanout group that distributes flows among them.
 fn open_receivers(
-    link: &Link,
+    link: &NetworkLink,
     threads: usize,
     ring_bytes: usize,
     selection: &Selection,
@@ -229,7 +229,7 @@ fn sockets_of(receivers: &[Receiver]) -> Vec<Arc<PacketSocket>> {
 }
 
 /// Looks up an interface by name, checks that the forwarder can use it, and turns LRO off below it.
-fn prepare(netlink: &mut Netlink, name: &str) -> Result<Link, StartError> {
+fn prepare(netlink: &mut Netlink, name: &str) -> Result<NetworkLink, StartError> {
     let link = netlink.link(name).map_err(|error| {
         if error.is_not_found() {
             StartError::NoInterface(name.to_owned())

@@ -20,7 +20,7 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use phalanx_forwarder::{FaultCause, InterfaceFault};
-use phalanx_linux::{Link as Interface, Netdev, Netlink, has_checksum_offload};
+use phalanx_linux::{Netdev, Netlink, NetworkLink as Interface, has_checksum_offload};
 
 use crate::attach::bpf_link::Link;
 use crate::attach::egresses::Egresses;

@@ -21,8 +21,8 @@ use ipnet::IpNet;
 use phalanx_config::Config;
 use phalanx_forwarder_rawsock::STATIC_POD_HANDOFF_PORT;
 use phalanx_linux::{
-    Address, Exemption, Exemptions, Family, KERNEL, LOOPBACK, Link, Mac, NatExemptions, Netlink, Route,
-    RouteKind,
+    Address, Exemption, Exemptions, Family, KERNEL, LOOPBACK, Mac, NatExemptions, Netlink, NetworkLink,
+    Route, RouteKind,
 };
 use phalanx_status::{Code, Problems, Reporter, Severity, condition, lock};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -414,7 +414,7 @@ fn remove_rules(netlink: &mut Netlink, tag: u32) -> bool {
 
 /// Returns the bridges among these interfaces, each with the destination MAC addresses of the frames for this host.
 fn bridges_among(netlink: &mut Netlink, names: &BTreeSet<String>) -> BTreeMap<u32, Vec<Mac>> {
-    let links: Vec<Link> = names.iter().filter_map(|name| netlink.link(name).ok()).collect();
+    let links: Vec<NetworkLink> = names.iter().filter_map(|name| netlink.link(name).ok()).collect();
     // What the member delivers to its own server returns on the bridge with the address of a delivery interface.
     let delivery = links.iter().filter(|link| DELIVERY_INTERFACES.contains(&link.name.as_str()));
     let delivery_macs: Vec<Mac> = delivery.filter_map(|link| link.mac).collect();

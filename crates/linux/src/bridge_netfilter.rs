@@ -7,7 +7,7 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{InfoBridge, InfoData, LinkAttribute, LinkInfo};
 
 use crate::rtnetlink::link::link_message;
-use crate::{Family, Link, Netlink, Result, stack};
+use crate::{Family, Netlink, NetworkLink, Result, stack};
 
 /// Returns whether all bridges of the calling thread's namespace pass a family's packets to netfilter, or `None` if
 /// `br_netfilter` is not loaded.
@@ -21,7 +21,7 @@ pub fn bridges_call_netfilter(family: Family) -> Option<bool> {
 
 impl Netlink {
     /// Returns true if `link` is a bridge that passes a family's packets to netfilter, or is stacked on one.
-    pub fn has_bridge_netfilter(&mut self, link: &Link, family: Family) -> Result<bool> {
+    pub fn has_bridge_netfilter(&mut self, link: &NetworkLink, family: Family) -> Result<bool> {
         let Some(is_on_for_all) = bridges_call_netfilter(family) else { return Ok(false) };
         let own_option = match family {
             Family::V4 => InfoBridge::NfCallIpTables(true),

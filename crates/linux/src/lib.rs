@@ -48,7 +48,7 @@ pub use nic_offloads::{
 pub use rtnetlink::address::Address;
 pub use rtnetlink::change_monitor::{Monitor, NetworkChanges, Waker};
 pub use rtnetlink::default_route::remote_addresses;
-pub use rtnetlink::link::{LOOPBACK, Link, Mac, Veth};
+pub use rtnetlink::link::{LOOPBACK, Mac, NetworkLink, Veth};
 pub use rtnetlink::link_settings::SourceValidation;
 pub use rtnetlink::local_rule::HiddenRoutes;
 pub use rtnetlink::neighbour::{Neighbour, Reachability};

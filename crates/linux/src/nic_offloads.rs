@@ -5,7 +5,7 @@ use std::os::fd::AsRawFd as _;
 
 use socket2::{Domain, Socket, Type};
 
-use crate::{Link, Netlink, nics};
+use crate::{Netlink, NetworkLink, nics};
 
 /// Commands of include/uapi/linux/ethtool.h: the first two query, the third sets flags, and the others switch on (1) or
 /// off (0).
@@ -55,7 +55,10 @@ pub struct LroError {
 ///
 /// LRO does not record how it merged packets, so they cannot be segmented again as those of GRO can. The kernel turns it off
 /// for the same reason when a host becomes a router (`dev_disable_lro` in net/core/dev.c).
-pub fn switch_lro_off_below(netlink: &mut Netlink, interface: &Link) -> Result<Vec<Link>, LroError> {
+pub fn switch_lro_off_below(
+    netlink: &mut Netlink,
+    interface: &NetworkLink,
+) -> Result<Vec<NetworkLink>, LroError> {
     let links = netlink.stack_candidates(interface).unwrap_or_else(|_| vec![interface.clone()]);
     let nics = nics(&links, interface.index);
     for nic in nics.iter().filter(|nic| has_lro(&nic.name)) {

@@ -156,14 +156,14 @@ pub enum ItemRefusal {
 pub enum Signal {
     /// The receiver has applied this batch to its forwarder.
     Ack {
-        /// The batch's [`Frame::Batch::seq`].
+        /// The batch's [`PeerFrame::Batch::seq`].
         seq: u64,
         /// Items that were not applied, by index in the batch.
         refused: Vec<(u16, ItemRefusal)>,
     },
     /// The receiver has applied this chunk of a transfer table to its forwarder.
     ChunkAck {
-        /// The chunk's [`Frame::Chunk::id`].
+        /// The chunk's [`PeerFrame::Chunk::id`].
         id: u64,
         /// Records that were not applied, by index in the chunk.
         refused: Vec<(u16, ItemRefusal)>,
@@ -212,7 +212,7 @@ pub struct Digests {
 
 /// One message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Frame {
+pub enum PeerFrame {
     /// Replication items: records, ends, touches, idle queries and their replies.
     Batch {
         /// Increases by one with every batch to this peer. The acknowledgement repeats it.
@@ -233,7 +233,7 @@ pub enum Frame {
     Signal(Signal),
 }
 
-impl Frame {
+impl PeerFrame {
     /// Makes the block of each of its records unknown.
     pub(crate) fn forget_blocks(&mut self) {
         match self {
@@ -258,21 +258,21 @@ const KIND_CONTROL: u8 = 3;
 ///
 /// # Panics
 /// If the frame has more than [`MAX_ITEMS`] items or refusals. No caller in this crate builds such a frame.
-pub fn encode(frame: &Frame) -> Vec<u8> {
+pub fn encode(frame: &PeerFrame) -> Vec<u8> {
     match frame {
-        Frame::Batch { seq, items } => {
+        PeerFrame::Batch { seq, items } => {
             let mut bytes = begin(KIND_BATCH, body_capacity(items.len()));
             encode_items(&mut bytes, *seq, items.iter().copied());
             finish(bytes)
         }
-        Frame::Chunk { id, records, cached } => {
+        PeerFrame::Chunk { id, records, cached } => {
             let items = records.iter().enumerate().map(|(index, &record)| {
                 // The cast is lossless: `encode_chunk` panics above `MAX_ITEMS`.
                 (record, cached.binary_search(&(index as u16)).is_ok())
             });
             encode_chunk(*id, items)
         }
-        Frame::Signal(control) => {
+        PeerFrame::Signal(control) => {
             let mut bytes = begin(KIND_CONTROL, 64);
             let body = bincode::serde::encode_to_vec(control, control_config())
                 .expect("every control message is serialisable, and writing to a Vec cannot fail");
@@ -282,7 +282,7 @@ pub fn encode(frame: &Frame) -> Vec<u8> {
     }
 }
 
-/// Encodes a [`Frame::Chunk`]. Each record is paired with a flag that selects the receiver's cache. The iterator is
+/// Encodes a [`PeerFrame::Chunk`]. Each record is paired with a flag that selects the receiver's cache. The iterator is
 /// traversed twice.
 ///
 /// # Panics
@@ -344,7 +344,7 @@ impl FrameDecoder {
     }
 
     /// Returns the next complete frame. After an error, no further frame can be decoded.
-    pub fn poll_frame(&mut self) -> Result<Option<Frame>, CodecError> {
+    pub fn poll_frame(&mut self) -> Result<Option<PeerFrame>, CodecError> {
         let pending = &self.buffer[self.start..];
         let Some((header, rest)) = pending.split_first_chunk::<HEADER_LEN>() else {
             // Reject a wrong magic number without waiting for the full header.
@@ -383,9 +383,9 @@ fn body_length(header: &[u8; HEADER_LEN]) -> Result<usize, CodecError> {
     if length > limit { Err(CodecError::Length) } else { Ok(length) }
 }
 
-fn decode_body(kind: u8, body: &[u8]) -> Result<Frame, CodecError> {
+fn decode_body(kind: u8, body: &[u8]) -> Result<PeerFrame, CodecError> {
     match kind {
-        KIND_BATCH => decode_items(body, decode_item).map(|(seq, items)| Frame::Batch { seq, items }),
+        KIND_BATCH => decode_items(body, decode_item).map(|(seq, items)| PeerFrame::Batch { seq, items }),
         KIND_CHUNK => {
             let mut cached = Vec::new();
             let mut index = 0_u16;
@@ -400,12 +400,12 @@ fn decode_body(kind: u8, body: &[u8]) -> Result<Frame, CodecError> {
                 index += 1;
                 fields.record(key_of(bytes)?, dictionary)
             })?;
-            Ok(Frame::Chunk { id, records, cached })
+            Ok(PeerFrame::Chunk { id, records, cached })
         }
         KIND_CONTROL => {
             let (control, used) = bincode::serde::decode_from_slice::<Signal, _>(body, control_config())
                 .map_err(|_| CodecError::Signal)?;
-            if used == body.len() { Ok(Frame::Signal(control)) } else { Err(CodecError::Length) }
+            if used == body.len() { Ok(PeerFrame::Signal(control)) } else { Err(CodecError::Length) }
         }
         _ => Err(CodecError::Unknown("frame")),
     }

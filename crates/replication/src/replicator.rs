@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use phalanx_flow::{FlowEvent, FlowEventKind, FlowKey, MemberId, Record, Requester, Upserted};
 
 use crate::RateLimit;
-use crate::codec::{self, Digests, Frame, FrameDecoder, Item, ItemRefusal, Signal};
+use crate::codec::{self, Digests, FrameDecoder, Item, ItemRefusal, PeerFrame, Signal};
 use crate::digest::RowDigest;
 use crate::flow_map::FlowMap;
 use crate::flow_table_trait::{FlowVersion, Flows};
@@ -525,7 +525,7 @@ impl Replicator {
     fn poll_bytes(&mut self, id: MemberId) -> Option<Vec<u8>> {
         let peer = self.peers.get_mut(&id).filter(|peer| peer.connected)?;
         if let Some(control) = peer.controls.pop_front() {
-            return Some(codec::encode(&Frame::Signal(control)));
+            return Some(codec::encode(&PeerFrame::Signal(control)));
         }
         if peer.inflight.len() < BATCH_WINDOW && (!peer.best_effort.is_empty() || peer.outbox.len() > 0) {
             let best_effort = peer.best_effort.len().min(BATCH_ITEMS / 2);
@@ -538,7 +538,7 @@ impl Replicator {
             peer.next_seq += 1;
             peer.inflight.insert(seq, (self.now, items.clone()));
             self.counters.items_sent += items.len() as u64;
-            let mut frame = Frame::Batch { seq, items };
+            let mut frame = PeerFrame::Batch { seq, items };
             if !self.carries_blocks {
                 frame.forget_blocks();
             }

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use phalanx_admin::ServiceSource;
 use phalanx_config::{BackendSpec, Config, OwnerSite, ScoringKind, ServiceSpec, backends_digest};
-use phalanx_control::overrides::{OverrideValue, Overrides, Subject, Suspended};
+use phalanx_control::overrides::{OverrideSubject, OverrideValue, Overrides, Suspended};
 use phalanx_forwarder::ServiceKey;
 use phalanx_membership::Release;
 
@@ -222,7 +222,7 @@ impl Configured {
     ) -> Arc<Vec<ServiceSpec>> {
         let may_differ = |service: &ServiceSpec| service.on_members.is_some() || self.is_foreign(service);
         if lost.is_empty()
-            && !overrides.active(now).any(|(subject, _)| matches!(subject, Subject::Backend(..)))
+            && !overrides.active(now).any(|(subject, _)| matches!(subject, OverrideSubject::Backend(..)))
             && !self.services.iter().any(may_differ)
         {
             return Arc::clone(&self.services);
@@ -262,7 +262,7 @@ impl Configured {
 fn with_overrides(overrides: &Overrides, now: Instant, configured: &[ServiceSpec]) -> Vec<ServiceSpec> {
     let mut services = configured.to_vec();
     for (subject, record) in overrides.active(now) {
-        let Subject::Backend(key, backend_key) = subject else { continue };
+        let OverrideSubject::Backend(key, backend_key) = subject else { continue };
         let service = services.iter_mut().find(|service| service.key() == *key);
         let backends = service.into_iter().flat_map(|service| &mut service.backends);
         for backend in backends.filter(|backend| backend.key() == *backend_key) {
@@ -294,7 +294,7 @@ mod tests {
         let (now, configured) = (Instant::now(), small("").services);
         let mut overrides = Overrides::default();
         let mut set = |value| {
-            let subject = Subject::Backend(configured[0].key(), configured[0].backends[0].key());
+            let subject = OverrideSubject::Backend(configured[0].key(), configured[0].backends[0].key());
             let request =
                 OverrideRequest { subject, value, author: "alice".to_owned(), lasts: None, deadline: None };
             overrides.set(now, 1, MemberId(1), request);
@@ -313,7 +313,7 @@ mod tests {
         assert!(Arc::ptr_eq(&configured.effective(&overrides, now, &[]), &configured.services));
         let web = &configured.services[0];
         let drain = OverrideRequest {
-            subject: Subject::Backend(web.key(), web.backends[0].key()),
+            subject: OverrideSubject::Backend(web.key(), web.backends[0].key()),
             value: OverrideValue::Drain,
             author: "alice".to_owned(),
             lasts: None,

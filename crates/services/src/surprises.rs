@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Instant;
 
 use phalanx_config::{BackendSpec, ServiceSpec};
-use phalanx_control::overrides::{OverrideValue, Overrides, Subject, format_value};
+use phalanx_control::overrides::{OverrideSubject, OverrideValue, Overrides, format_value};
 
 use crate::applied::describe;
 
@@ -55,7 +55,7 @@ impl Surroundings<'_> {
         backend: &BackendSpec,
     ) -> Option<String> {
         let key = backend.key();
-        let set = self.overrides.get(self.now, &Subject::Backend(new.key(), key))?;
+        let set = self.overrides.get(self.now, &OverrideSubject::Backend(new.key(), key))?;
         if old.is_some_and(|old| old.backends.iter().any(|one| one.key() == key)) {
             return None;
         }
@@ -76,7 +76,7 @@ impl Surroundings<'_> {
             .iter()
             .find(|one| !name.is_empty() && one.name == *name && one.key() != backend.key())?
             .key();
-        let set = self.overrides.get(self.now, &Subject::Backend(old.key(), former))?;
+        let set = self.overrides.get(self.now, &OverrideSubject::Backend(old.key(), former))?;
         Some(format!(
             "backend {name} of service {} moves to {}, but its override ({}) stays with {former}: set it again if it should apply",
             old.name,
@@ -89,7 +89,7 @@ impl Surroundings<'_> {
     fn is_drained_by_overrides(&self, service: &ServiceSpec) -> bool {
         let takes_connections = |backend: &BackendSpec| match self
             .overrides
-            .get(self.now, &Subject::Backend(service.key(), backend.key()))
+            .get(self.now, &OverrideSubject::Backend(service.key(), backend.key()))
         {
             Some(set) => matches!(set.value, OverrideValue::Weight(1..)),
             None => backend.effective_weight() > 0,
@@ -139,7 +139,7 @@ mod tests {
     fn edit_reports_only_what_it_causes() {
         let now = Instant::now();
         let drained = &services("web 9")[0];
-        let subject = Subject::Backend(drained.key(), drained.backends[0].key());
+        let subject = OverrideSubject::Backend(drained.key(), drained.backends[0].key());
         let mut overrides = Overrides::default();
         let author = "alice".to_owned();
         overrides.set(

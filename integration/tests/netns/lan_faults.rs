@@ -37,7 +37,7 @@ impl Lan {
     }
 
     /// The router's interface on the LAN, which is also the switch.
-    fn bridge(&self) -> phalanx_linux::Link {
+    fn bridge(&self) -> phalanx_linux::NetworkLink {
         let index = self.site.host(1).next_hop(false).index;
         let links = self.site.world.router.netlink().expect("netlink").links().expect("links");
         links.into_iter().find(|link| link.index == index).expect("the bridge")

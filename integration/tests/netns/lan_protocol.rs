@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use phalanx_integration::builder::{MTU, bridge, plug};
 use phalanx_integration::{Site, until};
 use phalanx_lab::network::{Host, INTERFACE, SERVICE_PORT, World};
-use phalanx_linux::{Address, Family, FrameSender, Link, Mac, Netlink, Route, RouteKind};
+use phalanx_linux::{Address, Family, FrameSender, Mac, Netlink, NetworkLink, Route, RouteKind};
 
 /// The interface of the clients' LAN, where that is not the one on which members gossip.
 const FRONT: &str = "eth1";
@@ -90,7 +90,7 @@ impl Lan {
     /// Broadcasts a gratuitous ARP for the VIP from the backend, with this VLAN tag.
     fn claim(&self, vlan: Option<u8>) {
         let backend = &self.world.backends[0];
-        let Link { index, mac: Some(Mac(mac)), .. } = link(backend, self.interface) else {
+        let NetworkLink { index, mac: Some(Mac(mac)), .. } = link(backend, self.interface) else {
             panic!("no MAC address")
         };
         let IpAddr::V4(vip) = self.file.service else { panic!("ARP is for IPv4") };
@@ -109,7 +109,7 @@ fn netlink(host: &Host) -> Netlink {
     host.netns.netlink().expect("netlink")
 }
 
-fn link(host: &Host, name: &str) -> Link {
+fn link(host: &Host, name: &str) -> NetworkLink {
     netlink(host).link(name).expect("an interface")
 }
 
@@ -236,7 +236,9 @@ fn backend_that_asks_from_the_vip_is_named() {
 fn probe_finds_a_host_with_an_ipv6_vip() {
     let mut lan = Lan::start(true, INTERFACE);
     let (holder, standby) = lan.roles();
-    let Link { index, mac: Some(mac), .. } = link(lan.host(3), INTERFACE) else { panic!("no MAC address") };
+    let NetworkLink { index, mac: Some(mac), .. } = link(lan.host(3), INTERFACE) else {
+        panic!("no MAC address")
+    };
     let claim = format!("{mac} claims");
     assert!(!lan.warns(holder, &claim));
     netlink(lan.host(3))

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use phalanx_config::OnRecovery;
-use phalanx_control::overrides::{Cause, Override, Subject, Version};
+use phalanx_control::overrides::{Cause, Override, OverrideSubject, Version};
 use phalanx_decisions::backends::FailoverProblem;
 use phalanx_flow::MemberId;
 
@@ -667,7 +667,7 @@ impl World<'_> {
     fn override_of(&self, member: usize, server: usize) -> Option<&Override> {
         let machine = &self.machines[member];
         let service = &machine.file.services[0];
-        let subject = Subject::Backend(service.key(), service.backends[server].key());
+        let subject = OverrideSubject::Backend(service.key(), service.backends[server].key());
         machine.process.as_ref()?.decisions.overrides.overrides().get(self.clock(), &subject)
     }
 

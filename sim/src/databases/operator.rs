@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use phalanx_admin::{Done, Order, Refusal};
 use phalanx_config::OnRecovery;
-use phalanx_control::overrides::{OverrideRequest, OverrideValue, Subject};
+use phalanx_control::overrides::{OverrideRequest, OverrideSubject, OverrideValue};
 use phalanx_decisions::actions::ActionContext;
 
 use super::scenario::{Database, Scope};
@@ -60,7 +60,7 @@ impl World<'_> {
         let machine = &mut self.machines[member];
         let Some(process) = machine.process.as_mut() else { return };
         let service = &machine.file.services[0];
-        let subject = Subject::Backend(service.key(), service.backends[server].key());
+        let subject = OverrideSubject::Backend(service.key(), service.backends[server].key());
         let request =
             OverrideRequest { subject, value, author: author.to_owned(), lasts: None, deadline: None };
         process.decisions.set_overrides(clock, self.now.as_millis() as u64, vec![request]);

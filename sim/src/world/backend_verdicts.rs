@@ -9,7 +9,7 @@ use phalanx_config::{
     BackendSpec, CheckTarget, EffectiveServices, HealthKind, HealthSpec, OnFailure, OwnerSite, Protocol,
     ServiceSpec,
 };
-use phalanx_control::overrides::{OverrideValue, Overrides, Subject};
+use phalanx_control::overrides::{OverrideSubject, OverrideValue, Overrides};
 use phalanx_decisions::backends::{CheckResult, Health, HealthChange, MemberServices, Subscriber};
 use phalanx_flow::BackendId;
 use phalanx_flow::key::{TCP, UDP};
@@ -56,8 +56,8 @@ impl Process {
     pub fn drained_backends(&self, clock: Instant) -> BTreeSet<usize> {
         let overrides = self.decisions.overrides.overrides();
         let drains = overrides.active(clock).filter(|(_, set)| set.value == OverrideValue::Drain);
-        let backend = |(subject, _): (&Subject, _)| match subject {
-            Subject::Backend(_, key) => Some(node::number_of_address(key.address)),
+        let backend = |(subject, _): (&OverrideSubject, _)| match subject {
+            OverrideSubject::Backend(_, key) => Some(node::number_of_address(key.address)),
             _ => None,
         };
         drains.filter_map(backend).collect()
@@ -140,7 +140,7 @@ pub(super) fn member_services(
     let sites = settings.site_names();
     let is_overridden = |backend| {
         let (service, key) = key_of(settings, backend);
-        overrides.get(clock, &Subject::Backend(service, key)).is_some()
+        overrides.get(clock, &OverrideSubject::Backend(service, key)).is_some()
     };
     let spec = |id: BackendId, backend: usize| BackendSpec {
         port: BackendKey::of(&id).port,

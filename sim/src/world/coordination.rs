@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use phalanx_control::leave_sequence::LeaveStep;
-use phalanx_control::overrides::{OverrideRequest, OverrideValue, Subject};
+use phalanx_control::overrides::{OverrideRequest, OverrideSubject, OverrideValue};
 use phalanx_decisions::backends::{Output, ServiceBackend, Vote};
 use phalanx_decisions::member::fitness::Isolation;
 use phalanx_flow::MemberId;
@@ -53,7 +53,7 @@ impl World {
             CoordinationChange::Override { node, backend, is_drain } => {
                 let (service, key) = key_of(&self.settings, backend);
                 let request = OverrideRequest {
-                    subject: Subject::Backend(service, key),
+                    subject: OverrideSubject::Backend(service, key),
                     value: if is_drain { OverrideValue::Drain } else { OverrideValue::File },
                     author: "operator".to_owned(),
                     lasts: None,

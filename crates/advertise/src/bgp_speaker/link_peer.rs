@@ -4,7 +4,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::time::Duration;
 
-use phalanx_linux::{Address, Link, Netlink};
+use phalanx_linux::{Address, Netlink, NetworkLink};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 
@@ -59,7 +59,7 @@ const fn other_end(own: &Address) -> Option<Ipv4Addr> {
 }
 
 /// Sends an advertisement, without which the router refuses the session, and returns the source of the router's.
-async fn exchange_advertisements(link: &Link) -> io::Result<Ipv6Addr> {
+async fn exchange_advertisements(link: &NetworkLink) -> io::Result<Ipv6Addr> {
     let socket = Socket::new(Domain::IPV6, Type::RAW.nonblocking(), Some(Protocol::ICMPV6))?;
     socket.bind_device(Some(link.name.as_bytes()))?;
     socket.set_multicast_hops_v6(TTL.into())?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use phalanx_config::Password;
 use phalanx_linux::classic_bpf::{JGE, LD_B_ABS, RET};
-use phalanx_linux::{Link, Lookup, Netlink, RouteKind, set_option};
+use phalanx_linux::{Lookup, Netlink, NetworkLink, RouteKind, set_option};
 use socket2::{Domain, SockAddr, SockFilter, Socket, Type};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 
@@ -77,7 +77,7 @@ pub(super) async fn unserved_interface(
         let links = netlink.links().ok()?;
         let link = links.iter().find(|link| link.index == index && !link.loopback)?;
         // XDP may run on the ports of a bond or a bridge.
-        let covers = |other: &Link| other.index == index || other.master == Some(index);
+        let covers = |other: &NetworkLink| other.index == index || other.master == Some(index);
         (!links.iter().any(|other| served.contains(&other.name) && covers(other))).then(|| link.name.clone())
     };
     tokio::task::spawn_blocking(find).await.ok()?

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use phalanx_linux::{Link, Netlink};
+use phalanx_linux::{Netlink, NetworkLink};
 
 use super::routers::default_hops;
 use super::vip_interfaces::{self, Segment, is_running};
@@ -68,7 +68,7 @@ impl ReplyPaths {
     fn uplinks<'a>(
         &mut self,
         netlink: &mut Netlink,
-        links: &'a [Link],
+        links: &'a [NetworkLink],
         address: IpAddr,
     ) -> Vec<Interface<'a>> {
         let hops = default_hops(netlink, address, 0);

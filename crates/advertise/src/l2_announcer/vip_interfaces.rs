@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use phalanx_config::Placement;
-use phalanx_linux::{Address, Link, Lookup, Netlink, RouteKind, bond_port_macs};
+use phalanx_linux::{Address, Lookup, Netlink, NetworkLink, RouteKind, bond_port_macs};
 
 use super::packets::Mac;
 use crate::Placements;
@@ -49,17 +49,17 @@ pub(super) fn find(
     placements: &Placements,
 ) -> phalanx_linux::Result<BTreeMap<IpAddr, Segment>> {
     let all = netlink.links()?;
-    let links: Vec<Link> =
+    let links: Vec<NetworkLink> =
         interfaces.iter().filter_map(|name| all.iter().find(|link| link.name == *name)).cloned().collect();
     let mut own = netlink.addresses()?;
     let assigned: BTreeSet<IpAddr> = own.iter().map(|own| own.address).collect();
     own.retain(|own| links.iter().any(|link| link.index == own.index));
-    let ports_of = |link: &Link| bond_port_macs(&all, link.index).iter().map(|mac| mac.0).collect();
+    let ports_of = |link: &NetworkLink| bond_port_macs(&all, link.index).iter().map(|mac| mac.0).collect();
     let port_macs: BTreeMap<u32, Vec<Mac>> = links.iter().map(|link| (link.index, ports_of(link))).collect();
     let mut found = BTreeMap::new();
     for (address, &is_gateway) in addresses {
         let placement = placements.get(address);
-        let named: Option<Vec<Link>> = match placement {
+        let named: Option<Vec<NetworkLink>> = match placement {
             Some(Placement::Interfaces(names)) => {
                 Some(links.iter().filter(|link| names.contains(&link.name)).cloned().collect())
             }
@@ -69,12 +69,12 @@ pub(super) fn find(
         let subnet = by_subnet(&own, links, *address);
         let index =
             subnet.map(|own| own.index).or_else(|| named.is_none().then(|| by_route(netlink, *address))?);
-        let mut chosen: Vec<&Link> = links
+        let mut chosen: Vec<&NetworkLink> = links
             .iter()
             .filter(|link| index.map_or(placement.is_some(), |index| link.index == index))
             .collect();
         chosen.sort_by_key(|link| !is_running(link));
-        if let [link @ Link { mac: Some(mac), .. }, others @ ..] = &chosen[..] {
+        if let [link @ NetworkLink { mac: Some(mac), .. }, others @ ..] = &chosen[..] {
             let others = others.iter().filter(|link| is_running(link));
             let segment = Segment {
                 index: link.index,
@@ -95,12 +95,12 @@ pub(super) fn find(
     Ok(found)
 }
 
-pub(super) const fn is_running(link: &Link) -> bool {
+pub(super) const fn is_running(link: &NetworkLink) -> bool {
     link.up && link.running
 }
 
 /// Returns this host's address in the smallest subnet that contains `address`. Running interfaces are preferred.
-fn by_subnet(own: &[Address], links: &[Link], address: IpAddr) -> Option<Address> {
+fn by_subnet(own: &[Address], links: &[NetworkLink], address: IpAddr) -> Option<Address> {
     let subnets = own.iter().filter(|own| subnet_contains(own.address, own.prefix, address));
     let ranked = subnets.filter_map(|own| {
         let link = links.iter().find(|link| link.index == own.index)?;
@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn longest_prefix_on_a_running_configured_interface_wins() {
-        let link = |index| Link {
+        let link = |index| NetworkLink {
             index,
             name: format!("eth{index}"),
             mac: None,
@@ -177,7 +177,7 @@ mod tests {
         });
         let address = IpAddr::from([192, 0, 2, 1]);
         assert_eq!(by_subnet(&own, &[link(1), link(2)], address), Some(own[1]));
-        let without_carrier = Link { running: false, ..link(2) };
+        let without_carrier = NetworkLink { running: false, ..link(2) };
         assert_eq!(by_subnet(&own, &[link(1), without_carrier], address), Some(own[0]));
         assert_eq!(by_subnet(&own, &[link(4)], address), None);
     }

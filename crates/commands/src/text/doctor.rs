@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use phalanx_admin::{DoctorCheck, DoctorReport, MemberNames, Outcome};
+use phalanx_admin::{DoctorCheck, DoctorOutcome, DoctorReport, MemberNames};
 
 use super::on_call::members;
 use super::{columns, rough_duration};
@@ -22,14 +22,16 @@ pub(crate) fn report(report: &DoctorReport, names: &MemberNames, all: bool) -> S
         rows.push(vec![check.name.clone(), result, passed, check.description.clone()]);
     }
     let mut out = columns(&rows);
-    let listed = [Outcome::Failed, Outcome::Untested].into_iter().chain(all.then_some(Outcome::Passed));
+    let listed = [DoctorOutcome::Failed, DoctorOutcome::Untested]
+        .into_iter()
+        .chain(all.then_some(DoctorOutcome::Passed));
     for outcome in listed {
         for check in &report.checks {
             list(&mut out, check, outcome, names, if all { usize::MAX } else { MAX_LISTED });
         }
     }
     for check in report.checks.iter().filter(|_| !all) {
-        for finding in check.findings.iter().filter(|finding| finding.outcome == Outcome::Passed) {
+        for finding in check.findings.iter().filter(|finding| finding.outcome == DoctorOutcome::Passed) {
             let Some(remedy) = &finding.remedy else { continue };
             let on = members(&finding.seen_by, names);
             let _ = writeln!(out, "\nnote {}, on {on}\n  {}\n  remedy: {remedy}", check.name, finding.detail);
@@ -54,7 +56,7 @@ pub(crate) fn report(report: &DoctorReport, names: &MemberNames, all: bool) -> S
     out
 }
 
-fn list(out: &mut String, check: &DoctorCheck, outcome: Outcome, names: &MemberNames, limit: usize) {
+fn list(out: &mut String, check: &DoctorCheck, outcome: DoctorOutcome, names: &MemberNames, limit: usize) {
     let mut findings = check.findings.iter().filter(|finding| finding.outcome == outcome);
     for finding in findings.by_ref().take(limit) {
         let on = members(&finding.seen_by, names);
@@ -72,11 +74,11 @@ fn total(check: &DoctorCheck) -> u64 {
     [check.passed, check.failed, check.untested].into_iter().map(u64::from).sum()
 }
 
-const fn word(outcome: Outcome) -> &'static str {
+const fn word(outcome: DoctorOutcome) -> &'static str {
     match outcome {
-        Outcome::Failed => "FAILED",
-        Outcome::Untested => "untested",
-        Outcome::Passed => "passed",
+        DoctorOutcome::Failed => "FAILED",
+        DoctorOutcome::Untested => "untested",
+        DoctorOutcome::Passed => "passed",
     }
 }
 

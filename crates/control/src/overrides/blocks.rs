@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use phalanx_forwarder::Block;
 
-use super::{MAX_NAME, Override, OverrideValue, Overrides, Subject, WireBlock};
+use super::{MAX_NAME, Override, OverrideSubject, OverrideValue, Overrides, WireBlock};
 
 /// The most active blocks with which a member accepts another. Every exchange carries all of them, so long lists belong
 /// in `denied_sources`.
@@ -18,16 +18,17 @@ impl Overrides {
     /// Iterates over the active blocks, in sorted order.
     pub fn blocks(&self, now: Instant) -> impl Iterator<Item = (Block, &Override)> {
         self.active(now).filter_map(|(subject, record)| match subject {
-            Subject::Block(block) => Some((*block, record)),
+            OverrideSubject::Block(block) => Some((*block, record)),
             _ => None,
         })
     }
 
     /// Merges another member's blocks, and returns those that changed.
-    pub(super) fn merge_blocks(&mut self, now: Instant, received: Vec<WireBlock>) -> Vec<Subject> {
+    pub(super) fn merge_blocks(&mut self, now: Instant, received: Vec<WireBlock>) -> Vec<OverrideSubject> {
         let mut changed = Vec::new();
         for WireBlock { prefix, service, version, is_blocked, author, ends_in_ms } in received {
-            let subject = Subject::Block(Block { service: service.as_ref().map(|(key, _)| *key), prefix });
+            let subject =
+                OverrideSubject::Block(Block { service: service.as_ref().map(|(key, _)| *key), prefix });
             let is_invalid = prefix != prefix.trunc()
                 || author.len() > MAX_NAME
                 || service.as_ref().is_some_and(|(_, name)| name.len() > MAX_NAME);
@@ -82,7 +83,12 @@ mod tests {
         Block { service: Some(WEB), prefix: IpAddr::from(Ipv4Addr::from_bits(number)).into() }
     }
 
-    fn set(overrides: &mut Overrides, subject: Subject, value: OverrideValue, lasts: Option<Duration>) {
+    fn set(
+        overrides: &mut Overrides,
+        subject: OverrideSubject,
+        value: OverrideValue,
+        lasts: Option<Duration>,
+    ) {
         let request = OverrideRequest { subject, value, author: "alice".to_owned(), lasts, deadline: None };
         overrides.set(crate::test_epoch(), 1, MemberId(1), request);
     }
@@ -96,14 +102,14 @@ mod tests {
         let (now, mut sender, mut receiver) =
             (crate::test_epoch(), Overrides::default(), Overrides::default());
         sender.set_services([(WEB, "web".to_owned())]);
-        set(&mut sender, Subject::Block(block(1)), OverrideValue::Block, Some(2 * MINUTE));
+        set(&mut sender, OverrideSubject::Block(block(1)), OverrideValue::Block, Some(2 * MINUTE));
         let old = sender.to_wire(now);
         assert!(old.records.is_empty() && old.nat.is_empty(), "a block has a list of its own");
         receiver.merge(now, old.clone().aged(60_000));
         assert_eq!((active(&receiver, now), receiver.service_name(WEB)), (vec![block(1)], "web"));
         assert_eq!(active(&receiver, now + MINUTE + MINUTE / 2), []);
 
-        set(&mut receiver, Subject::Block(block(1)), OverrideValue::File, None);
+        set(&mut receiver, OverrideSubject::Block(block(1)), OverrideValue::File, None);
         assert_eq!(receiver.merge(now, old), []);
         sender.merge(now, receiver.to_wire(now));
         assert_eq!(active(&sender, now), []);
@@ -112,8 +118,8 @@ mod tests {
     #[test]
     fn flood_of_blocks_evicts_only_inactive_blocks() {
         let (now, mut overrides) = (crate::test_epoch(), Overrides::default());
-        set(&mut overrides, Subject::Member(3), OverrideValue::File, None);
-        set(&mut overrides, Subject::Block(block(0)), OverrideValue::Block, None);
+        set(&mut overrides, OverrideSubject::Member(3), OverrideValue::File, None);
+        set(&mut overrides, OverrideSubject::Block(block(0)), OverrideValue::Block, None);
         let mut flood = overrides.to_wire(now);
         let template = WireBlock { is_blocked: false, ..flood.blocks[0].clone() };
         flood
@@ -124,7 +130,7 @@ mod tests {
             (overrides.to_wire(now).blocks.len(), active(&overrides, now)),
             (MAX_BLOCK_RECORDS, vec![block(0)])
         );
-        assert!(overrides.latest(&Subject::Member(3)).is_some());
+        assert!(overrides.latest(&OverrideSubject::Member(3)).is_some());
         assert_eq!(overrides.merge(now, flood), [], "the evicted records are no news");
     }
 }

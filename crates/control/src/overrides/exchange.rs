@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::{BackendKey, ServiceKey};
 
-use super::{Due, OverrideRequest, Overrides, Subject, Suspension, WireOverrides};
+use super::{Due, OverrideRequest, OverrideSubject, Overrides, Suspension, WireOverrides};
 use crate::peer_replies::NoReply;
 
 /// The interval of the periodic exchange, which goes to one peer at a time.
@@ -22,9 +22,9 @@ pub enum OverrideEvent {
     /// The overrides have changed. The driver must store them and put them in force.
     Changed,
     /// This subject's override was set or cleared, or has expired.
-    Replaced(Subject),
+    Replaced(OverrideSubject),
     /// This backend's drain deadline has passed.
-    DeadlineReached(Subject),
+    DeadlineReached(OverrideSubject),
 }
 
 /// A member's overrides, and the state of their exchange with its peers (sans-io).
@@ -72,7 +72,8 @@ impl OverrideExchange {
             return;
         }
         let overrides = Arc::make_mut(&mut self.overrides);
-        let before: BTreeSet<Subject> = overrides.active(now).map(|(subject, _)| subject.clone()).collect();
+        let before: BTreeSet<OverrideSubject> =
+            overrides.active(now).map(|(subject, _)| subject.clone()).collect();
         let suspensions = overrides.suspensions.clone();
         let changed = overrides.merge(now, received);
         if !changed.is_empty() || suspensions != overrides.suspensions {
@@ -202,7 +203,7 @@ mod tests {
     use super::OverrideEvent::{Changed, Replaced};
     use super::*;
 
-    const SUBJECT: Subject = Subject::Member(3);
+    const SUBJECT: OverrideSubject = OverrideSubject::Member(3);
 
     fn drained(now: Instant, lasts: Option<Duration>) -> OverrideExchange {
         let mut exchange = OverrideExchange::default();

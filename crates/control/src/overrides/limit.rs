@@ -11,7 +11,7 @@ use std::time::Instant;
 use phalanx_forwarder::{BackendKey, ServiceKey};
 
 use super::blocks::MAX_BLOCK_RECORDS;
-use super::{Override, OverrideRequest, OverrideValue, Overrides, Subject, Version};
+use super::{Override, OverrideRequest, OverrideSubject, OverrideValue, Overrides, Version};
 
 /// The most records kept besides those of blocks, including inactive ones. Members send all of them in each exchange.
 pub const MAX_RECORDS: usize = 4096;
@@ -54,8 +54,10 @@ impl Overrides {
             if self.records.len() <= limit {
                 continue;
             }
-            let records =
-                self.records.iter().filter(|(subject, _)| matches!(subject, Subject::Block(_)) == of_blocks);
+            let records = self
+                .records
+                .iter()
+                .filter(|(subject, _)| matches!(subject, OverrideSubject::Block(_)) == of_blocks);
             let mut ranked: Vec<_> =
                 records.map(|(subject, record)| (self.rank(now, subject, record), subject.clone())).collect();
             ranked.sort_unstable();
@@ -67,15 +69,15 @@ impl Overrides {
     }
 
     /// The record's place in the order of eviction. The lowest rank is evicted first.
-    fn rank(&self, now: Instant, subject: &Subject, record: &Override) -> Rank {
+    fn rank(&self, now: Instant, subject: &OverrideSubject, record: &Override) -> Rank {
         let is_absent = |backend| self.backends.as_ref().is_some_and(|backends| !backends.contains(&backend));
         match subject {
             _ if !record.is_active(now) => Rank::Inactive(record.version),
-            Subject::Block(_) => Rank::Expendable(record.version),
-            Subject::Backend(service, backend) if is_absent((*service, *backend)) => {
+            OverrideSubject::Block(_) => Rank::Expendable(record.version),
+            OverrideSubject::Backend(service, backend) if is_absent((*service, *backend)) => {
                 Rank::Expendable(record.version)
             }
-            Subject::Backend(..) | Subject::Member(_) | Subject::Site(_) => {
+            OverrideSubject::Backend(..) | OverrideSubject::Member(_) | OverrideSubject::Site(_) => {
                 Rank::InUse(Reverse(record.version))
             }
         }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use phalanx_flow::MemberId;
 
 use super::wire::WireReplacedWeight;
-use super::{MAX_NAME, Override, OverrideRequest, OverrideValue, Overrides, Subject};
+use super::{MAX_NAME, Override, OverrideRequest, OverrideSubject, OverrideValue, Overrides};
 
 /// A weight override that a drain has replaced.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub struct ReplacedWeight {
 
 impl ReplacedWeight {
     /// The request that puts the weight in force again.
-    pub fn request(&self, now: Instant, subject: Subject) -> OverrideRequest {
+    pub fn request(&self, now: Instant, subject: OverrideSubject) -> OverrideRequest {
         OverrideRequest {
             subject,
             value: OverrideValue::Weight(self.weight),
@@ -49,7 +49,7 @@ impl Overrides {
     /// Restores the weights that expired drains had replaced, and returns their subjects.
     ///
     /// Every member does so, in the name of the member that set the drain. Any later request of an operator wins.
-    pub(super) fn restore_weights(&mut self, now: Instant) -> Vec<Subject> {
+    pub(super) fn restore_weights(&mut self, now: Instant) -> Vec<OverrideSubject> {
         let expired =
             self.records.iter().filter(|(_, record)| record.replaced.is_some() && !record.is_active(now));
         let restorations: Vec<(MemberId, OverrideRequest)> = expired
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
     use crate::overrides::OverrideValue::{Drain, File, Weight};
 
-    const SUBJECT: Subject = Subject::Member(3);
+    const SUBJECT: OverrideSubject = OverrideSubject::Member(3);
     const SECOND: Duration = Duration::from_secs(1);
 
     /// Sets these overrides in turn, each with its duration in seconds.

@@ -2,28 +2,28 @@
 
 use std::time::Instant;
 
-use super::{MAX_NAME, Override, OverrideValue, Overrides, Subject, WireSite};
+use super::{MAX_NAME, Override, OverrideSubject, OverrideValue, Overrides, WireSite};
 
 impl Overrides {
     /// Iterates over the names of the drained sites, in sorted order.
     pub fn drained_sites(&self, now: Instant) -> impl Iterator<Item = &str> {
         self.active(now).filter_map(|(subject, _)| match subject {
-            Subject::Site(name) => Some(name.as_str()),
+            OverrideSubject::Site(name) => Some(name.as_str()),
             _ => None,
         })
     }
 
     /// Returns true if the site is drained.
     pub fn is_site_drained(&self, now: Instant, site: &str) -> bool {
-        self.get(now, &Subject::Site(site.to_owned())).is_some()
+        self.get(now, &OverrideSubject::Site(site.to_owned())).is_some()
     }
 
     /// Merges another member's records of sites, and returns those that changed.
-    pub(super) fn merge_sites(&mut self, now: Instant, received: Vec<WireSite>) -> Vec<Subject> {
+    pub(super) fn merge_sites(&mut self, now: Instant, received: Vec<WireSite>) -> Vec<OverrideSubject> {
         let mut changed = Vec::new();
         for WireSite { name, version, is_drained, author, ends_in_ms } in received {
             let is_invalid = !(1..=MAX_NAME).contains(&name.len()) || author.len() > MAX_NAME;
-            let subject = Subject::Site(name);
+            let subject = OverrideSubject::Site(name);
             if is_invalid || self.records.get(&subject).is_some_and(|known| known.version >= version) {
                 continue;
             }
@@ -50,7 +50,7 @@ mod tests {
     fn site_drain_spreads_ages_and_stays_cleared() {
         let (now, minute) = (crate::test_epoch(), Duration::from_secs(60));
         let set = |overrides: &mut Overrides, value, lasts| {
-            let subject = Subject::Site("oslo".to_owned());
+            let subject = OverrideSubject::Site("oslo".to_owned());
             overrides.set(
                 now,
                 1,

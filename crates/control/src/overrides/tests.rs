@@ -6,8 +6,8 @@ fn service(port: u16) -> ServiceKey {
     ServiceKey { address: [192, 0, 2, 1].into(), port, protocol: 6 }
 }
 
-fn backend() -> Subject {
-    Subject::Backend(service(80), "10.0.2.21".parse().expect("an address"))
+fn backend() -> OverrideSubject {
+    OverrideSubject::Backend(service(80), "10.0.2.21".parse().expect("an address"))
 }
 
 fn request(value: OverrideValue) -> OverrideRequest {
@@ -107,7 +107,7 @@ fn deadlines_fire_once_and_on_time_for_late_receivers() {
 fn drained_member_has_weight_zero() {
     let now = crate::test_epoch();
     let mut overrides = Overrides::default();
-    let member = OverrideRequest { subject: Subject::Member(4), ..request(OverrideValue::Drain) };
+    let member = OverrideRequest { subject: OverrideSubject::Member(4), ..request(OverrideValue::Drain) };
     overrides.set(now, 4, MemberId(1), member);
     assert_eq!([4, 5].map(|id| overrides.weight_of(now, MemberId(id), 100)), [0, 100]);
 }
@@ -153,7 +153,7 @@ fn drained(now: Instant) -> Overrides {
     overrides
 }
 
-fn subjects(overrides: &Overrides, now: Instant) -> Vec<Subject> {
+fn subjects(overrides: &Overrides, now: Instant) -> Vec<OverrideSubject> {
     overrides.active(now).map(|(subject, _)| subject.clone()).collect()
 }
 
@@ -184,8 +184,9 @@ fn record_without_an_identity_is_ignored() {
 #[test]
 fn nat_backends_on_one_address_have_separate_records() {
     let now = crate::test_epoch();
-    let nat =
-        |port| Subject::Backend(service(81), BackendKey { address: [10, 0, 2, 21].into(), port: Some(port) });
+    let nat = |port| {
+        OverrideSubject::Backend(service(81), BackendKey { address: [10, 0, 2, 21].into(), port: Some(port) })
+    };
     let (mut sender, mut receiver) = (drained(now), member(["web", "api"]));
     let without_nat = sender.to_wire(now);
     for (port, lasts) in [(8080, None), (8081, Some(SECOND))] {
@@ -213,8 +214,9 @@ fn yielding_override_loses_against_a_concurrent_one_and_replaces_a_known_one() {
     automatic.merge(now, operator.to_wire(now));
     assert_eq!([value(&operator, now), value(&automatic, now)], [Some(OverrideValue::Weight(7)); 2]);
 
-    let other = Subject::Backend(service(81), "10.0.2.21".parse().expect("an address"));
-    for subject in [backend(), other, Subject::Backend(service(82), "10.0.2.21".parse().expect("an address"))]
+    let other = OverrideSubject::Backend(service(81), "10.0.2.21".parse().expect("an address"));
+    for subject in
+        [backend(), other, OverrideSubject::Backend(service(82), "10.0.2.21".parse().expect("an address"))]
     {
         automatic.set_yielding(
             now,
@@ -231,7 +233,7 @@ fn at_the_limit_overrides_of_absent_backends_go_and_otherwise_the_new_one_is_ref
     let now = crate::test_epoch();
     let key = |number: usize| BackendKey::from(std::net::IpAddr::from((number as u32).to_be_bytes()));
     let drain = |number| OverrideRequest {
-        subject: Subject::Backend(service(80), key(number)),
+        subject: OverrideSubject::Backend(service(80), key(number)),
         ..request(OverrideValue::Drain)
     };
     let mut overrides = Overrides::default();

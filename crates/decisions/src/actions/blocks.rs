@@ -3,7 +3,9 @@
 use ipnet::IpNet;
 use phalanx_admin::{BlockOrder, Done, Refusal};
 use phalanx_config::{ServiceSpec, first, parse_source, services_named};
-use phalanx_control::overrides::{MAX_BLOCKS, OverrideRequest, OverrideValue, Overrides, Subject, operator};
+use phalanx_control::overrides::{
+    MAX_BLOCKS, OverrideRequest, OverrideSubject, OverrideValue, Overrides, operator,
+};
 use phalanx_forwarder::Block;
 
 use super::name_lookup;
@@ -63,7 +65,7 @@ impl ActionContext<'_> {
         let now = self.now;
         let overrides = self.exchange.overrides();
         let block = Block { service: service.map(ServiceSpec::key), prefix };
-        let subject = Subject::Block(block);
+        let subject = OverrideSubject::Block(block);
         if overrides.get(now, &subject).is_none() && overrides.blocks(now).count() >= MAX_BLOCKS {
             return Err(Refusal::Conflict(format!(
                 "{MAX_BLOCKS} prefixes are blocked already, so nothing was changed; unblock some, or move them to denied_sources"
@@ -115,7 +117,7 @@ impl ActionContext<'_> {
             // A member that is cut off may have the block.
             named.push(Block { service: self.service_of(order)?.map(ServiceSpec::key), prefix });
         }
-        let name = overrides.describe(&Subject::Block(named[0]));
+        let name = overrides.describe(&OverrideSubject::Block(named[0]));
 
         // Other blocks and `denied_sources` may still cover these clients, which the operator must learn.
         let overlap = warn_of_overlap(overrides, named[0], others);
@@ -131,7 +133,7 @@ impl ActionContext<'_> {
         let warnings = first(overlap.into_iter().chain(denials).collect::<Vec<_>>().into_iter());
         let done = if was_blocked { format!("unblocked {name}") } else { format!("{name} was not blocked") };
         let request = |block| OverrideRequest {
-            subject: Subject::Block(block),
+            subject: OverrideSubject::Block(block),
             value: OverrideValue::File,
             author: operator(&order.author),
             lasts: None,
@@ -181,7 +183,7 @@ fn warn_of_overlap(overrides: &Overrides, block: Block, others: Vec<Block>) -> O
         if shares_service && overlap_each_other(&other.prefix, &block.prefix) {
             commands.push(format!(
                 "`phalanx unblock {}`",
-                name_lookup::arguments(overrides, &Subject::Block(other))
+                name_lookup::arguments(overrides, &OverrideSubject::Block(other))
             ));
         }
     }

@@ -1,7 +1,7 @@
 //! Finds the configured value that an override replaces.
 
 use phalanx_config::ServiceSpec;
-use phalanx_control::overrides::{OverrideValue, Subject, format_value};
+use phalanx_control::overrides::{OverrideSubject, OverrideValue, format_value};
 use phalanx_flow::MemberId;
 
 /// Formats the configured value for `subject` like an override's value. Returns `None` if there is no such subject.
@@ -10,12 +10,12 @@ pub fn configured_value(
     services: &[ServiceSpec],
     local: MemberId,
     weight: u32,
-    subject: &Subject,
+    subject: &OverrideSubject,
 ) -> Option<String> {
     let value = match subject {
-        Subject::Member(id) if *id == local.0 => OverrideValue::Weight(weight),
-        Subject::Member(_) | Subject::Block(_) | Subject::Site(_) => return None,
-        Subject::Backend(key, backend_key) => {
+        OverrideSubject::Member(id) if *id == local.0 => OverrideValue::Weight(weight),
+        OverrideSubject::Member(_) | OverrideSubject::Block(_) | OverrideSubject::Site(_) => return None,
+        OverrideSubject::Backend(key, backend_key) => {
             let service = services.iter().find(|service| service.key() == *key)?;
             let backend = service.backends.iter().find(|backend| backend.key() == *backend_key)?;
             if backend.drain { OverrideValue::Drain } else { OverrideValue::Weight(backend.weight) }

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use phalanx_admin::{Order, Refusal};
 use phalanx_config::{BackendSpec, ServiceSpec, services_named, shown};
-use phalanx_control::overrides::{Overrides, Subject};
+use phalanx_control::overrides::{OverrideSubject, Overrides};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::{BackendKey, Block};
 use phalanx_membership::{ClusterView, MemberView};
@@ -159,41 +159,43 @@ pub fn member(view: &ClusterView, id: u32) -> Result<&MemberView, Refusal> {
 /// the view.
 ///
 /// Returns none if they belong to several services, unless `order` names a host.
-pub fn overridden_subjects(overrides: &Overrides, now: Instant, order: &Order) -> Vec<Subject> {
+pub fn overridden_subjects(overrides: &Overrides, now: Instant, order: &Order) -> Vec<OverrideSubject> {
     let name =
         order.backend.as_ref().or(order.host.as_ref()).and_then(|name| name.parse::<BackendKey>().ok());
-    let is_match = |subject: &&Subject| match subject {
-        Subject::Member(id) => order.member == Some(*id),
-        Subject::Block(_) | Subject::Site(_) => false,
-        Subject::Backend(service, backend) => {
+    let is_match = |subject: &&OverrideSubject| match subject {
+        OverrideSubject::Member(id) => order.member == Some(*id),
+        OverrideSubject::Block(_) | OverrideSubject::Site(_) => false,
+        OverrideSubject::Backend(service, backend) => {
             name.is_some_and(|name| name.selects(*backend))
                 && order.service.as_ref().is_none_or(|name| name == overrides.service_name(*service))
         }
     };
-    let matching: Vec<Subject> =
+    let matching: Vec<OverrideSubject> =
         overrides.active(now).map(|(subject, _)| subject).filter(is_match).cloned().collect();
     let is_one_service = matching
         .windows(2)
-        .all(|pair| matches!(pair, [Subject::Backend(one, _), Subject::Backend(other, _)] if one == other));
+        .all(|pair| matches!(pair, [OverrideSubject::Backend(one, _), OverrideSubject::Backend(other, _)] if one == other));
     if is_one_service || order.host.is_some() { matching } else { Vec::new() }
 }
 
 /// Formats a subject for messages.
-pub fn describe(overrides: &Overrides, subject: &Subject) -> String {
+pub fn describe(overrides: &Overrides, subject: &OverrideSubject) -> String {
     match subject {
-        Subject::Member(id) => describe_member(MemberId(*id), None),
+        OverrideSubject::Member(id) => describe_member(MemberId(*id), None),
         _ => overrides.describe(subject),
     }
 }
 
 /// Formats a subject as command-line arguments.
-pub fn arguments(overrides: &Overrides, subject: &Subject) -> String {
+pub fn arguments(overrides: &Overrides, subject: &OverrideSubject) -> String {
     match subject {
-        Subject::Backend(service, backend) => format!("{} {backend}", overrides.service_name(*service)),
-        Subject::Member(id) => format!("--member {}", named(id)),
-        Subject::Site(name) => format!("--site {name}"),
-        Subject::Block(Block { service: None, prefix }) => prefix.to_string(),
-        Subject::Block(Block { service: Some(service), prefix }) => {
+        OverrideSubject::Backend(service, backend) => {
+            format!("{} {backend}", overrides.service_name(*service))
+        }
+        OverrideSubject::Member(id) => format!("--member {}", named(id)),
+        OverrideSubject::Site(name) => format!("--site {name}"),
+        OverrideSubject::Block(Block { service: None, prefix }) => prefix.to_string(),
+        OverrideSubject::Block(Block { service: Some(service), prefix }) => {
             format!("{prefix} --service {}", overrides.service_name(*service))
         }
     }
@@ -307,7 +309,7 @@ mod tests {
         let web = services()[0].key();
         let dns = phalanx_forwarder::ServiceKey { port: 53, ..web };
         overrides.set_services([(web, "web".to_owned()), (dns, "dns".to_owned())]);
-        let subject = Subject::Backend(web, IpAddr::from([10, 0, 2, 21]).into());
+        let subject = OverrideSubject::Backend(web, IpAddr::from([10, 0, 2, 21]).into());
         let request = |value| OverrideRequest {
             subject: subject.clone(),
             value,
@@ -327,10 +329,11 @@ mod tests {
         assert_eq!(found(&overrides, order("::ffff:10.0.2.21", None, None)), Some(subject.clone()));
         assert_eq!(found(&overrides, order("10.0.2.21", Some("dns"), None)), None);
         assert_eq!(found(&overrides, order("", None, Some(3))), None);
-        let member = OverrideRequest { subject: Subject::Member(3), ..request(OverrideValue::Weight(0)) };
+        let member =
+            OverrideRequest { subject: OverrideSubject::Member(3), ..request(OverrideValue::Weight(0)) };
         overrides.set(now, 1000, MemberId(1), member);
-        assert_eq!(found(&overrides, order("", None, Some(3))), Some(Subject::Member(3)));
-        let other = Subject::Backend(dns, "10.0.2.21".parse().expect("an address"));
+        assert_eq!(found(&overrides, order("", None, Some(3))), Some(OverrideSubject::Member(3)));
+        let other = OverrideSubject::Backend(dns, "10.0.2.21".parse().expect("an address"));
         overrides.set(
             now,
             1000,

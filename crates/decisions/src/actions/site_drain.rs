@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use phalanx_admin::{Done, Order, Refusal, VipStatus};
 use phalanx_config::shown;
-use phalanx_control::overrides::{OverrideRequest, OverrideValue, Subject, operator};
+use phalanx_control::overrides::{OverrideRequest, OverrideSubject, OverrideValue, operator};
 use phalanx_flow::member::Liveness;
 use phalanx_membership::MemberView;
 
@@ -154,6 +154,6 @@ fn refuse_other_fields(order: &Order) -> Result<(), Refusal> {
 }
 
 fn request(order: &Order, site: &str, value: OverrideValue) -> OverrideRequest {
-    let subject = Subject::Site(site.to_owned());
+    let subject = OverrideSubject::Site(site.to_owned());
     OverrideRequest { subject, value, author: operator(&order.author), lasts: None, deadline: None }
 }

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use phalanx_admin::{Order, Refusal};
 use phalanx_config::{BackendSpec, OnRecovery, ServiceSpec};
-use phalanx_control::overrides::{Cause, Overrides, Subject};
+use phalanx_control::overrides::{Cause, OverrideSubject, Overrides};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::BackendKey;
 
@@ -17,7 +17,7 @@ pub fn has_standby_drain(
     backend: &BackendSpec,
     overrides: &Overrides,
 ) -> bool {
-    let drain = || overrides.get(now, &Subject::Backend(service.key(), backend.key()));
+    let drain = || overrides.get(now, &OverrideSubject::Backend(service.key(), backend.key()));
     service.recovery_of(backend) == OnRecovery::Stay
         && drain().is_some_and(|set| set.cause() == Some(Cause::Failure))
 }
@@ -73,8 +73,8 @@ impl ActionContext<'_> {
     }
 
     /// Returns the `on_recovery` of a drained backend that would take the writes back if it were undrained.
-    pub(super) fn recovery_of_former_writer(&self, subject: &Subject) -> Option<OnRecovery> {
-        let Subject::Backend(key, backend) = subject else { return None };
+    pub(super) fn recovery_of_former_writer(&self, subject: &OverrideSubject) -> Option<OnRecovery> {
+        let OverrideSubject::Backend(key, backend) = subject else { return None };
         let service = self.services.iter().find(|service| service.key() == *key)?;
         let spec = service.backends.iter().find(|one| one.key() == *backend)?;
         (spec.effective_weight() == 0 && self.would_displace_writer(service, *backend))
@@ -83,13 +83,13 @@ impl ActionContext<'_> {
 
     /// Returns true if the backend is healthy, and members lift its drain as soon as no other is usable.
     pub(super) fn is_on_standby(&self, service: &ServiceSpec, backend: &BackendSpec) -> bool {
-        self.has_standby_drain(&Subject::Backend(service.key(), backend.key()))
+        self.has_standby_drain(&OverrideSubject::Backend(service.key(), backend.key()))
             && self.health.is_usable(service.key(), service.backend_id(backend))
     }
 
     /// See [`has_standby_drain`].
-    pub(super) fn has_standby_drain(&self, subject: &Subject) -> bool {
-        let Subject::Backend(key, backend) = subject else { return false };
+    pub(super) fn has_standby_drain(&self, subject: &OverrideSubject) -> bool {
+        let OverrideSubject::Backend(key, backend) = subject else { return false };
         let Some(service) = self.services.iter().find(|service| service.key() == *key) else { return false };
         let spec = service.backends.iter().find(|one| one.key() == *backend);
         spec.is_some_and(|spec| has_standby_drain(self.now, service, spec, self.exchange.overrides()))

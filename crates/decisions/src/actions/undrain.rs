@@ -2,7 +2,9 @@
 
 use phalanx_admin::{Done, KeptDrain, Order, Refusal};
 use phalanx_config::{OnRecovery, counted, services_named};
-use phalanx_control::overrides::{Cause, OverrideRequest, OverrideValue, ReplacedWeight, Subject, operator};
+use phalanx_control::overrides::{
+    Cause, OverrideRequest, OverrideSubject, OverrideValue, ReplacedWeight, operator,
+};
 use phalanx_flow::MemberId;
 
 use super::configured_value::configured_value;
@@ -53,7 +55,7 @@ impl ActionContext<'_> {
     }
 
     /// Finds the subjects of the overrides that `order` names. Its service may be the common name of several sites' services.
-    fn overridden_subjects(&self, order: &Order) -> Vec<Subject> {
+    fn overridden_subjects(&self, order: &Order) -> Vec<OverrideSubject> {
         let overrides = self.exchange.overrides();
         let mut overridden = name_lookup::overridden_subjects(overrides, self.now, order);
         if let Some(name) = order.service.as_deref().filter(|_| overridden.is_empty()) {
@@ -66,7 +68,7 @@ impl ActionContext<'_> {
     }
 
     /// Refuses the undrain of one subject, or describes it.
-    fn validate_undrain(&self, order: &Order, subject: &Subject) -> Result<String, Refusal> {
+    fn validate_undrain(&self, order: &Order, subject: &OverrideSubject) -> Result<String, Refusal> {
         let overrides = self.exchange.overrides();
         let name = name_lookup::describe(overrides, subject);
         let file = configured_value(self.configured_services, self.local, self.configured_weight, subject);
@@ -104,8 +106,8 @@ impl ActionContext<'_> {
 
     /// Returns a warning if `subject` was drained for a failure, and is still unhealthy. After the undrain, it takes
     /// connections beside its substitute as soon as it passes a check.
-    fn warn_of_return(&self, subject: &Subject) -> Option<String> {
-        let Subject::Backend(key, backend) = subject else { return None };
+    fn warn_of_return(&self, subject: &OverrideSubject) -> Option<String> {
+        let OverrideSubject::Backend(key, backend) = subject else { return None };
         let overrides = self.exchange.overrides();
         overrides
             .get(self.now, subject)
@@ -123,13 +125,13 @@ impl ActionContext<'_> {
     }
 
     /// Returns true if an undrain of `subject` must move no writes back.
-    fn stays_on_standby(&self, subject: &Subject) -> bool {
+    fn stays_on_standby(&self, subject: &OverrideSubject) -> bool {
         self.recovery_of_former_writer(subject) == Some(OnRecovery::Stay)
     }
 
     /// Returns the member whose own server `subject` is, if that member is drained.
-    fn drained_member_of(&self, subject: &Subject) -> Option<MemberId> {
-        let Subject::Backend(key, backend) = subject else { return None };
+    fn drained_member_of(&self, subject: &OverrideSubject) -> Option<MemberId> {
+        let OverrideSubject::Backend(key, backend) = subject else { return None };
         let service = self.services.iter().find(|service| service.key() == *key)?;
         let id = service.backends.iter().find(|one| one.key() == *backend)?.member?;
         (self.exchange.overrides().weight_of(self.now, id, 1) == 0).then_some(id)
@@ -140,7 +142,7 @@ impl ActionContext<'_> {
         &self,
         order: &Order,
         host: &str,
-        subjects: Vec<Subject>,
+        subjects: Vec<OverrideSubject>,
     ) -> (Vec<OverrideRequest>, Done) {
         let overrides = self.exchange.overrides();
         let mut requests = Vec::new();
@@ -151,7 +153,7 @@ impl ActionContext<'_> {
             let Some(set) = overrides.get(self.now, &subject) else { continue };
             if let Some(kept) = self.drain_to_keep(order, &subject) {
                 warnings.push(self.warn_of_kept_drain(&subject, kept));
-                if let Subject::Backend(key, backend) = subject {
+                if let OverrideSubject::Backend(key, backend) = subject {
                     let service = overrides.service_name(key).to_owned();
                     kept_drains.push(KeptDrain { service, backend: backend.to_string() });
                 }
@@ -194,7 +196,7 @@ impl ActionContext<'_> {
     ///
     /// With `keep_weight`, the request restores the weight that the drain has replaced. There is none if the override
     /// is only a weight.
-    fn undrain_request(&self, order: &Order, subject: Subject) -> Option<OverrideRequest> {
+    fn undrain_request(&self, order: &Order, subject: OverrideSubject) -> Option<OverrideRequest> {
         if self.stays_on_standby(&subject) {
             let author = Cause::Failure.author().to_owned();
             return Some(OverrideRequest {

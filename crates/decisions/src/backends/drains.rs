@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_config::ServiceSpec;
 use phalanx_control::overrides::{
-    Cause, OverrideExchange, OverrideRequest, OverrideValue, Overrides, Subject,
+    Cause, OverrideExchange, OverrideRequest, OverrideSubject, OverrideValue, Overrides,
 };
 use phalanx_flow::{BackendId, MemberId};
 use phalanx_forwarder::ServiceKey;
@@ -85,7 +85,7 @@ impl Drains {
         let merged = context.overrides.overrides();
         let review = self.provisional.review(context.now, known.local, &before, merged, context.traffic);
         for (member, correction) in review.corrections {
-            if let Subject::Backend(service, backend) = correction.subject {
+            if let OverrideSubject::Backend(service, backend) = correction.subject {
                 let service = before.service_name(service);
                 tracing::info!(service, %backend, "provisional drain of another partition ignored");
             }

@@ -7,7 +7,7 @@ use std::time::Instant;
 use phalanx_admin::ServiceSource;
 use phalanx_config::{BackendSpec, ServiceSpec};
 use phalanx_control::PinCounts;
-use phalanx_control::overrides::{Overrides, Subject};
+use phalanx_control::overrides::{OverrideSubject, Overrides};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::plan::SLOTS;
 
@@ -25,7 +25,7 @@ pub fn unpinned(
     overrides: &Overrides,
 ) -> Vec<BackendId> {
     let loses_clients = |backend: &&BackendSpec| {
-        let set = overrides.get(now, &Subject::Backend(service.key(), backend.key()));
+        let set = overrides.get(now, &OverrideSubject::Backend(service.key(), backend.key()));
         backend.spare
             || backend.drain && source == ServiceSource::Kubernetes
             || set.is_some_and(|set| set.cause().is_some())

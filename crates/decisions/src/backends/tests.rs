@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use phalanx_config::{BackendSpec, OnRecovery, ServiceSpec};
-use phalanx_control::overrides::{Cause, OverrideRequest, OverrideValue, Overrides, Subject};
+use phalanx_control::overrides::{Cause, OverrideRequest, OverrideSubject, OverrideValue, Overrides};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::BackendKey;
 use phalanx_testkit::members::member;
@@ -84,7 +84,7 @@ impl Cluster {
                 _ => continue,
             };
             let drain = OverrideRequest {
-                subject: Subject::Backend(service.key(), spec.key()),
+                subject: OverrideSubject::Backend(service.key(), spec.key()),
                 value: OverrideValue::Drain,
                 author: author.to_owned(),
                 lasts: None,

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use phalanx_config::{BackendSpec, OnRecovery, ServiceSpec};
-use phalanx_control::overrides::{Override, Overrides, Subject};
+use phalanx_control::overrides::{Override, OverrideSubject, Overrides};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::{BackendKey, ServiceKey};
 
@@ -158,7 +158,9 @@ impl Writers {
             let with_override = |is_wanted: &dyn Fn(&Override) -> bool| -> Vec<BackendKey> {
                 let servers = service.backends.iter().map(BackendSpec::key);
                 servers
-                    .filter(|server| overrides.latest(&Subject::Backend(key, *server)).is_some_and(is_wanted))
+                    .filter(|server| {
+                        overrides.latest(&OverrideSubject::Backend(key, *server)).is_some_and(is_wanted)
+                    })
                     .collect()
             };
             let mut writer = Writer {

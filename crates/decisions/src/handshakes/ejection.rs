@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use phalanx_config::{BackendSpec, ServiceSpec};
-use phalanx_control::overrides::{Cause, OverrideRequest, OverrideValue, Overrides, Subject};
+use phalanx_control::overrides::{Cause, OverrideRequest, OverrideSubject, OverrideValue, Overrides};
 use phalanx_forwarder::BackendKey;
 
 use crate::backends::HealthTable;
@@ -71,8 +71,8 @@ fn stays_in_use(
         && overrides.get(now, &subject(service, backend)).is_none_or(|set| set.value != OverrideValue::Drain)
 }
 
-fn subject(service: &ServiceSpec, backend: &BackendSpec) -> Subject {
-    Subject::Backend(service.key(), backend.key())
+fn subject(service: &ServiceSpec, backend: &BackendSpec) -> OverrideSubject {
+    OverrideSubject::Backend(service.key(), backend.key())
 }
 
 fn request(service: &ServiceSpec, backend: &BackendSpec, value: OverrideValue) -> OverrideRequest {

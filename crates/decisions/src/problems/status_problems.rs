@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use phalanx_admin::LaggingMember;
 use phalanx_config::ServiceSpec;
-use phalanx_control::overrides::{self, Overrides};
+use phalanx_control::overrides::{OverrideSubject, Overrides};
 use phalanx_flow::member::Liveness;
 use phalanx_forwarder::{BackendKey, ServiceKey};
 
@@ -106,7 +106,7 @@ pub fn conditions(now: Instant, snapshot: StatusSnapshot<'_>) -> Vec<Condition> 
         let lack = condition!((Code::ServiceHasNoBackend, Subject::service(service)), Severity::Warning, "no backend takes new connections", detail, %service);
         // A service may lack backends for a moment after it is added, but an operator's drain takes effect at once.
         let is_drained = spec.backends.iter().any(|backend| {
-            overrides.get(now, &overrides::Subject::Backend(spec.key(), backend.key())).is_some()
+            overrides.get(now, &OverrideSubject::Backend(spec.key(), backend.key())).is_some()
         });
         found.push(if is_drained { lack.at_once() } else { lack });
     }

@@ -5,8 +5,8 @@ use phalanx_admin::Done;
 use phalanx_control::overrides::Override;
 
 impl Cluster {
-    fn subject(&self) -> Subject {
-        Subject::Backend(self.service().key(), backend(0))
+    fn subject(&self) -> OverrideSubject {
+        OverrideSubject::Backend(self.service().key(), backend(0))
     }
 
     fn set(&mut self, value: OverrideValue, author: &str) {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use phalanx_admin::{BlockOrder, LeaveOrder, Order, Refusal};
 use phalanx_config::{BackendSpec, Config, OnRecovery, ServiceSpec};
 use phalanx_control::overrides::{
-    Cause, OverrideExchange, OverrideRequest, OverrideValue, Overrides, Subject,
+    Cause, OverrideExchange, OverrideRequest, OverrideSubject, OverrideValue, Overrides,
 };
 use phalanx_decisions::actions::ActionContext;
 use phalanx_decisions::backends::{Health, HealthTable};
@@ -89,7 +89,7 @@ impl Cluster {
                 'f' => (Cause::Failure.author(), None),
                 _ => continue,
             };
-            let subject = Subject::Backend(service.key(), spec.key());
+            let subject = OverrideSubject::Backend(service.key(), spec.key());
             let drain = OverrideRequest {
                 subject,
                 value: OverrideValue::Drain,
@@ -153,7 +153,9 @@ impl Cluster {
 /// Returns the indexes of the backends that the requests are about.
 fn indexes(requests: &[OverrideRequest]) -> Vec<usize> {
     let is_named = |at: &usize| {
-        requests.iter().any(|one| matches!(one.subject, Subject::Backend(_, key) if key == backend(*at)))
+        requests
+            .iter()
+            .any(|one| matches!(one.subject, OverrideSubject::Backend(_, key) if key == backend(*at)))
     };
     (0..3).filter(is_named).collect()
 }

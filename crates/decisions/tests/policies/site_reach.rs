@@ -87,7 +87,7 @@ fn drain_of_an_unreachable_site_needs_force() {
             .prepare_drain(&order, Vec::new)
     };
     assert!(format!("{:?}", drain("b", false).unwrap_err()).contains("site b is unreachable"));
-    assert_eq!(drain("b", true).unwrap().0[0].subject, Subject::Site("b".to_owned()));
+    assert_eq!(drain("b", true).unwrap().0[0].subject, OverrideSubject::Site("b".to_owned()));
     assert!(format!("{:?}", drain("c", true).unwrap_err()).contains("the sites are b"));
 }
 

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use phalanx_forwarder::{FaultCause, InterfaceFault};
-use phalanx_linux::{Link, Netlink, stack};
+use phalanx_linux::{Netlink, NetworkLink, stack};
 
 use crate::abi::{MAX_MACS, NO_MAC};
 use crate::error::StartError;
@@ -104,10 +104,10 @@ fn read(netlink: &mut Netlink, name: &str) -> phalanx_linux::Result<Interface> {
 
 /// The MAC addresses of the ports of each `balance-alb` bond at or below the interface `index`. Such a bond rewrites ARP replies to
 /// spread its neighbours over its ports (`rlb_arp_xmit` in drivers/net/bonding/bond_alb.c). All other modes advertise one address.
-fn port_macs(links: &[Link], index: u32) -> Vec<[u8; 6]> {
+fn port_macs(links: &[NetworkLink], index: u32) -> Vec<[u8; 6]> {
     let stack = stack(links, index);
     let is_alb_port =
-        |port: &Link| stack.iter().any(|bond| bond.is_alb_bond && port.master == Some(bond.index));
+        |port: &NetworkLink| stack.iter().any(|bond| bond.is_alb_bond && port.master == Some(bond.index));
     stack.iter().filter(|link| is_alb_port(link)).filter_map(|port| Some(port.mac?.0)).collect()
 }
 

@@ -2,12 +2,12 @@
 
 use std::io;
 
-use phalanx_linux::{Link, Netlink, switch_lro_off_below};
+use phalanx_linux::{Netlink, NetworkLink, switch_lro_off_below};
 
 use crate::StartError;
 
 /// Prepares the NICs from which `interface` receives.
-pub(crate) fn prepare(netlink: &mut Netlink, interface: &Link) -> Result<(), StartError> {
+pub(crate) fn prepare(netlink: &mut Netlink, interface: &NetworkLink) -> Result<(), StartError> {
     for nic in switch_lro_off_below(netlink, interface)? {
         // A packet of more than 64 kB has no valid length field, and fits neither a tunnel nor a punt.
         match netlink.switch_big_tcp_off(nic.index) {

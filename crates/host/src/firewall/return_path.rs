@@ -10,7 +10,7 @@ use std::os::fd::OwnedFd;
 
 use phalanx_forwarder::firewall::Marks;
 use phalanx_linux::classic_bpf::{JEQ, LD_W_ABS, MARK, RET, instruction};
-use phalanx_linux::{BpfFilter, BpfInstruction, Filter, LOOPBACK, Link, Netlink};
+use phalanx_linux::{BpfFilter, BpfInstruction, Filter, LOOPBACK, Netlink, NetworkLink};
 
 /// The filters' priority, by which `phalanx detach` finds them.
 const PRIORITY: u16 = 0x5052;
@@ -51,7 +51,7 @@ impl ReturnPath {
         &mut self,
         netlink: &mut Netlink,
         asker: &Asker,
-        links: &[(u8, Link)],
+        links: &[(u8, NetworkLink)],
         device: u32,
     ) -> anyhow::Result<()> {
         let marks = Marks::of(self.port);

@@ -14,7 +14,7 @@ use phalanx_forwarder::firewall::{MAX_INTERFACES, Marks};
 use phalanx_forwarder::{Forwarder, ServiceSettings};
 use phalanx_linux::{
     Address, AddressPorts, DetourRules, Entrance, Family, HiddenRoutes, InputDetour, KERNEL, LOCAL_TABLE,
-    LOOPBACK, Link, Netlink, NextHop, Route, RouteKind, Tun, bond_port_macs,
+    LOOPBACK, Netlink, NetworkLink, NextHop, Route, RouteKind, Tun, bond_port_macs,
 };
 
 use super::OWN_TABLES;
@@ -95,7 +95,7 @@ pub(super) struct Setup {
     return_path: ReturnPath,
     settings: InterfaceSettings,
     /// The forwarder's interfaces that exist, each with its position in `interfaces`.
-    links: Vec<(u8, Link)>,
+    links: Vec<(u8, NetworkLink)>,
     /// Initially true, because a killed daemon leaves its rules behind.
     may_have_rules: bool,
 }
@@ -165,7 +165,7 @@ impl Setup {
         tables.and(routes)
     }
 
-    fn detour_rules(&self, needs: &Needs, links: &[Link], addresses: &[Address]) -> DetourRules {
+    fn detour_rules(&self, needs: &Needs, links: &[NetworkLink], addresses: &[Address]) -> DetourRules {
         let mut entrances = Vec::new();
         for (position, link) in &self.links {
             // Raw sockets and XDP also receive the frames of their interfaces' VLANs.
@@ -176,7 +176,7 @@ impl Setup {
                     && !self.interfaces.contains(&vlan.name)
             });
             let mark = self.marks.admitted(*position);
-            let entrance = |link: &Link| {
+            let entrance = |link: &NetworkLink| {
                 // A `balance-alb` bond gives each neighbour the address of one of its ports.
                 let macs = [vec![link.mac?], bond_port_macs(links, link.index)].concat();
                 Some(Entrance { index: link.index, macs, mark })
@@ -206,7 +206,7 @@ impl Setup {
     fn keep_arp_silent(
         &mut self,
         vips: &BTreeSet<IpAddr>,
-        links: &[Link],
+        links: &[NetworkLink],
         addresses: &[Address],
     ) -> anyhow::Result<()> {
         let vips: Vec<IpAddr> = vips.iter().copied().filter(IpAddr::is_ipv4).collect();
@@ -221,7 +221,7 @@ impl Setup {
     }
 
     /// Makes the VIPs local for marked packets.
-    fn route(&mut self, vips: &BTreeSet<IpAddr>, links: &[Link]) -> anyhow::Result<()> {
+    fn route(&mut self, vips: &BTreeSet<IpAddr>, links: &[NetworkLink]) -> anyhow::Result<()> {
         // The rules come first, because a route that they do not hide would open this host's own ports at the VIP.
         for family in [Family::V4, Family::V6] {
             if vips.iter().any(|vip| Family::of(*vip) == family)
@@ -317,7 +317,7 @@ pub fn remove(config: &Config) -> bool {
 
 /// Removes the rules, unless another member on this host still has routes that they hide.
 fn remove_rules(netlink: &mut Netlink) -> bool {
-    let is_in_use = |link: &Link| link.up && link.name.starts_with(DEVICE.trim_end_matches("%d"));
+    let is_in_use = |link: &NetworkLink| link.up && link.name.starts_with(DEVICE.trim_end_matches("%d"));
     if netlink.links().is_ok_and(|links| links.iter().any(is_in_use)) {
         return false;
     }

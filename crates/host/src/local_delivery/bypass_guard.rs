@@ -9,7 +9,7 @@
 //! a container publishes on this host. On a bridge, the table therefore also exempts the same frames from connection tracking.
 
 use phalanx_config::Config;
-use phalanx_linux::{AddressPorts, Link, Mac, Netlink, SenderFilter, SenderRules};
+use phalanx_linux::{AddressPorts, Mac, Netlink, NetworkLink, SenderFilter, SenderRules};
 
 /// The most drop rules. The kernel tries each one for every packet that the host receives from a sender that is no member.
 const MAX_RULES: usize = 128;
@@ -35,9 +35,9 @@ impl BypassGuard {
     pub(crate) fn update(&mut self, netlink: &mut Netlink, ports: &[AddressPorts], members: &[[u8; 6]]) {
         let is_needed = !ports.is_empty() && !members.is_empty();
         let rules = is_needed.then(|| {
-            let links: Vec<Link> =
+            let links: Vec<NetworkLink> =
                 self.interfaces.iter().filter_map(|name| netlink.link(name).ok()).collect();
-            let with_mac = |link: &Link| Some((link.index, link.mac?));
+            let with_mac = |link: &NetworkLink| Some((link.index, link.mac?));
             SenderRules {
                 interfaces: links.iter().filter_map(with_mac).collect(),
                 bridges: links.iter().filter(|link| link.is_bridge()).filter_map(with_mac).collect(),

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use phalanx_linux::{Link, Netlink};
+use phalanx_linux::{Netlink, NetworkLink};
 
 use super::read_sysctl;
 
@@ -37,7 +37,7 @@ pub(crate) struct InterfaceSettings(BTreeMap<String, i32>);
 
 impl InterfaceSettings {
     /// Applies all settings.
-    pub(crate) fn apply(&mut self, netlink: &mut Netlink, link: &Link) -> phalanx_linux::Result<()> {
+    pub(crate) fn apply(&mut self, netlink: &mut Netlink, link: &NetworkLink) -> phalanx_linux::Result<()> {
         self.keep_arp_silent(netlink, link)?;
         self.accept_own_packets(netlink, link)
     }
@@ -46,7 +46,7 @@ impl InterfaceSettings {
     pub(crate) fn keep_arp_silent(
         &mut self,
         netlink: &mut Netlink,
-        link: &Link,
+        link: &NetworkLink,
     ) -> phalanx_linux::Result<()> {
         self.change(netlink, link, FOR_ARP)
     }
@@ -55,7 +55,7 @@ impl InterfaceSettings {
     pub(crate) fn accept_own_packets(
         &mut self,
         netlink: &mut Netlink,
-        link: &Link,
+        link: &NetworkLink,
     ) -> phalanx_linux::Result<()> {
         self.change(netlink, link, FOR_OWN_PACKETS)
     }
@@ -63,7 +63,7 @@ impl InterfaceSettings {
     fn change(
         &mut self,
         netlink: &mut Netlink,
-        link: &Link,
+        link: &NetworkLink,
         settings: [Setting; 2],
     ) -> phalanx_linux::Result<()> {
         for Setting { name, is_right, set } in settings {
@@ -85,7 +85,7 @@ impl InterfaceSettings {
 
     /// Makes the interface choose IPv6 source addresses only among its own. Masquerading would otherwise give a packet to
     /// a VIP on `lo` that VIP as its source (RFC 6724 §5, rule 1). Netlink cannot change this setting.
-    pub(crate) fn keep_ipv6_sources(&mut self, link: &Link) -> std::io::Result<()> {
+    pub(crate) fn keep_ipv6_sources(&mut self, link: &NetworkLink) -> std::io::Result<()> {
         let path = format!("/proc/sys/net/ipv6/conf/{}/use_oif_addrs_only", link.name);
         if read_sysctl(&path) == Some(0) {
             std::fs::write(&path, "1")?;

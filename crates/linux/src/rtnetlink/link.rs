@@ -34,7 +34,7 @@ impl fmt::Display for Mac {
 
 /// An interface as the kernel describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Link {
+pub struct NetworkLink {
     /// The interface index, which is above 0 and unique in its namespace.
     pub index: u32,
     /// The name, at most 15 bytes long.
@@ -80,7 +80,7 @@ pub struct Veth<'a> {
     pub peer_mac: Option<Mac>,
 }
 
-impl Link {
+impl NetworkLink {
     /// Returns true if this is a Linux bridge.
     pub fn is_bridge(&self) -> bool {
         self.kind.as_deref() == Some("bridge")
@@ -89,7 +89,7 @@ impl Link {
 
 impl Netlink {
     /// All interfaces.
-    pub fn links(&mut self) -> Result<Vec<Link>> {
+    pub fn links(&mut self) -> Result<Vec<NetworkLink>> {
         let replies = self.dump(
             &|| "list the interfaces".to_owned(),
             RouteNetlinkMessage::GetLink(LinkMessage::default()),
@@ -98,14 +98,14 @@ impl Netlink {
     }
 
     /// The interface called `name`.
-    pub fn link(&mut self, name: &str) -> Result<Link> {
+    pub fn link(&mut self, name: &str) -> Result<NetworkLink> {
         let mut message = LinkMessage::default();
         message.attributes.push(LinkAttribute::IfName(name.to_owned()));
         self.get_link(name, message)
     }
 
     /// The interface with this index.
-    pub fn link_by_index(&mut self, index: u32) -> Result<Link> {
+    pub fn link_by_index(&mut self, index: u32) -> Result<NetworkLink> {
         self.get_link(&format!("number {index}"), link_message(index))
     }
 
@@ -182,7 +182,7 @@ impl Netlink {
         Ok(was_on)
     }
 
-    fn get_link(&mut self, name: &str, message: LinkMessage) -> Result<Link> {
+    fn get_link(&mut self, name: &str, message: LinkMessage) -> Result<NetworkLink> {
         let replies = self.request(&|| format!("look up {name}"), RouteNetlinkMessage::GetLink(message), 0);
         match replies {
             Ok(replies) => {
@@ -341,10 +341,10 @@ fn xdp_program_of(message: RouteNetlinkMessage) -> Option<u32> {
     })
 }
 
-fn link_of(message: RouteNetlinkMessage) -> Option<Link> {
+fn link_of(message: RouteNetlinkMessage) -> Option<NetworkLink> {
     let RouteNetlinkMessage::NewLink(message) = message else { return None };
     let layer = message.header.link_layer_type;
-    let mut link = Link {
+    let mut link = NetworkLink {
         index: message.header.index,
         name: String::new(),
         mac: None,

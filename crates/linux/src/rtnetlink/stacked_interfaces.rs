@@ -1,6 +1,6 @@
 //! Stacked interfaces: the devices that a frame passes before it reaches a bond, bridge or VLAN.
 
-use crate::{Link, Mac, Netlink, Result};
+use crate::{Mac, Netlink, NetworkLink, Result};
 
 /// Kinds of interface that receive from the one interface they name.
 const ON_PARENT: [&str; 5] = ["vlan", "macvlan", "macvtap", "ipvlan", "ipvtap"];
@@ -10,7 +10,7 @@ const ON_PORTS: [&str; 3] = ["bond", "bridge", "team"];
 impl Netlink {
     /// The interfaces among which [`stack`] finds those of `link`. Listing all is slow on a host with many containers, so a
     /// NIC or a veth gets only itself.
-    pub fn stack_candidates(&mut self, link: &Link) -> Result<Vec<Link>> {
+    pub fn stack_candidates(&mut self, link: &NetworkLink) -> Result<Vec<NetworkLink>> {
         if is_one_of(link, &ON_PARENT) || is_one_of(link, &ON_PORTS) {
             self.links()
         } else {
@@ -20,8 +20,8 @@ impl Netlink {
 }
 
 /// The interface `index` and all interfaces below it, each once, from the top down. Empty if `links` lacks it.
-pub fn stack(links: &[Link], index: u32) -> Vec<&Link> {
-    let mut found: Vec<&Link> = links.iter().filter(|link| link.index == index).collect();
+pub fn stack(links: &[NetworkLink], index: u32) -> Vec<&NetworkLink> {
+    let mut found: Vec<&NetworkLink> = links.iter().filter(|link| link.index == index).collect();
     let mut next = 0;
     while let Some(&upper) = found.get(next) {
         let parent = upper.lower.filter(|_| is_one_of(upper, &ON_PARENT));
@@ -38,7 +38,7 @@ pub fn stack(links: &[Link], index: u32) -> Vec<&Link> {
 
 /// The devices of the [`stack`] that receive frames themselves: NICs and their virtual equivalents. Their offloads decide what the
 /// interface `index` receives.
-pub fn nics(links: &[Link], index: u32) -> Vec<&Link> {
+pub fn nics(links: &[NetworkLink], index: u32) -> Vec<&NetworkLink> {
     let mut found = stack(links, index);
     found.retain(|link| !is_one_of(link, &ON_PARENT) && !is_one_of(link, &ON_PORTS));
     found
@@ -46,7 +46,7 @@ pub fn nics(links: &[Link], index: u32) -> Vec<&Link> {
 
 /// The further source MAC addresses that the frames of the interface `index` may have. A `balance-alb` or `balance-tlb` bond
 /// gives a frame the address of the port that sends it (`bond_do_alb_xmit` in drivers/net/bonding/bond_alb.c).
-pub fn bond_port_macs(links: &[Link], index: u32) -> Vec<Mac> {
+pub fn bond_port_macs(links: &[NetworkLink], index: u32) -> Vec<Mac> {
     let stack = stack(links, index);
     let own = stack.first().and_then(|link| link.mac);
     let is_bond = |index| stack.iter().any(|link| link.index == index && is_one_of(link, &["bond"]));
@@ -57,7 +57,7 @@ pub fn bond_port_macs(links: &[Link], index: u32) -> Vec<Mac> {
     macs
 }
 
-fn is_one_of(link: &Link, kinds: &[&str]) -> bool {
+fn is_one_of(link: &NetworkLink, kinds: &[&str]) -> bool {
     link.kind.as_deref().is_some_and(|kind| kinds.contains(&kind))
 }
 
@@ -65,8 +65,8 @@ fn is_one_of(link: &Link, kinds: &[&str]) -> bool {
 mod tests {
     use super::*;
 
-    fn link(index: u32, kind: Option<&str>, master: Option<u32>, lower: Option<u32>) -> Link {
-        Link {
+    fn link(index: u32, kind: Option<&str>, master: Option<u32>, lower: Option<u32>) -> NetworkLink {
+        NetworkLink {
             index,
             name: format!("link{index}"),
             mac: None,
@@ -82,7 +82,7 @@ mod tests {
         }
     }
 
-    fn indexes(links: &[&Link]) -> Vec<u32> {
+    fn indexes(links: &[&NetworkLink]) -> Vec<u32> {
         links.iter().map(|link| link.index).collect()
     }
 
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn only_the_ports_of_bonds_add_source_addresses() {
-        let with_mac = |byte, link| Link { mac: Some(Mac([byte; 6])), ..link };
+        let with_mac = |byte, link| NetworkLink { mac: Some(Mac([byte; 6])), ..link };
         let links = [
             with_mac(1, link(1, Some("bridge"), None, None)),
             with_mac(1, link(2, Some("bond"), Some(1), None)),

@@ -9,8 +9,8 @@ use std::time::{Instant, SystemTime};
 use phalanx_admin::metrics::Sample;
 use phalanx_admin::{
     AdminSource, BackendCondition, Changes, ClusterProblems, ConnectionQuery, Connections, Done, EventQuery,
-    Events, Explain, FlowQuery, Freshness, Health, Members, OperatorAction, Overview, Refusal, Reload,
-    ReloadTrigger, ServiceHealth, Services, TopClients, TopQuery,
+    Events, Explain, FlowQuery, Freshness, HealthResponse, Members, OperatorAction, Overview, Refusal,
+    Reload, ReloadTrigger, ServiceHealth, Services, TopClients, TopQuery,
 };
 use phalanx_config::{Config, services_named};
 use phalanx_decisions::sites::service_health::SiteState;
@@ -249,9 +249,9 @@ impl AdminSource for Source {
         self.explain_at_its_site(flow).await
     }
 
-    fn health(&self) -> Health {
+    fn health(&self) -> HealthResponse {
         let condition = self.member.shared.readiness.current();
-        Health {
+        HealthResponse {
             ready: condition.obstacles.is_empty(),
             safe_to_lose: condition.active && condition.loss_risks.is_empty(),
             replicated: condition.active

@@ -8,8 +8,8 @@ use phalanx_admin::metrics;
 use phalanx_admin::{
     AdminSource, BackendCondition, CatalogSource, Changes, ClusterProblems, ConnectionQuery, Connections,
     DoctorReport, Done, Edit, EditRefusal, EditRequest, EditResult, EventQuery, Events, Explain, FlowQuery,
-    Freshness, Health, History, Members, OperatorAction, Overview, Refusal, Reload, Sample, ServiceHealth,
-    ServiceSource, Services, Tagged, TopClients, TopQuery,
+    Freshness, HealthResponse, History, Members, OperatorAction, Overview, Refusal, Reload, Sample,
+    ServiceHealth, ServiceSource, Services, Tagged, TopClients, TopQuery,
 };
 use phalanx_admin_server::exposition::{self, Format};
 use phalanx_admin_server::{AccessLevel, Tokens, local_names_only, router};
@@ -269,7 +269,7 @@ impl AdminSource for Stub {
         (name == "web").then(|| released(json!({"serving": self.ready, "reason": null})))
     }
 
-    fn health(&self) -> Health {
+    fn health(&self) -> HealthResponse {
         released(json!({"ready": self.ready, "safe_to_lose": self.ready, "reasons": []}))
     }
 

@@ -2,7 +2,7 @@
 
 use phalanx_flow::{BackendId, FlowFlags, FlowKey, FlowState, Method, Record};
 
-use super::{Digests, Frame, FrameDecoder, Item, ItemRefusal, PinList, Signal, encode};
+use super::{Digests, FrameDecoder, Item, ItemRefusal, PeerFrame, PinList, Signal, encode};
 use crate::digest::RowDigest;
 use crate::testing::{key, record};
 
@@ -33,7 +33,7 @@ fn records() -> Vec<Record> {
     ]
 }
 
-fn frames() -> Vec<(&'static str, Frame)> {
+fn frames() -> Vec<(&'static str, PeerFrame)> {
     let (key, created_at, idle_ms) = (key(9), 77, 1_234);
     let items = vec![
         Item::Associate { record: records()[3], cache: false },
@@ -54,13 +54,13 @@ fn frames() -> Vec<(&'static str, Frame)> {
         slots: vec![(300, 1 << 40, 60_000)],
     };
     vec![
-        ("batch", Frame::Batch { seq: 258, items }),
-        ("chunk", Frame::Chunk { id: 3, records: records(), cached: vec![1] }),
-        ("ack", Frame::Signal(Signal::Ack { seq: 258, refused: refused.clone() })),
-        ("chunk-ack", Frame::Signal(Signal::ChunkAck { id: 3, refused })),
-        ("digests", Frame::Signal(Signal::Digests(digests))),
-        ("differing", Frame::Signal(Signal::Differing { round: 5, rows: vec![3, 700] })),
-        ("pins", Frame::Signal(Signal::Pins(pins))),
+        ("batch", PeerFrame::Batch { seq: 258, items }),
+        ("chunk", PeerFrame::Chunk { id: 3, records: records(), cached: vec![1] }),
+        ("ack", PeerFrame::Signal(Signal::Ack { seq: 258, refused: refused.clone() })),
+        ("chunk-ack", PeerFrame::Signal(Signal::ChunkAck { id: 3, refused })),
+        ("digests", PeerFrame::Signal(Signal::Digests(digests))),
+        ("differing", PeerFrame::Signal(Signal::Differing { round: 5, rows: vec![3, 700] })),
+        ("pins", PeerFrame::Signal(Signal::Pins(pins))),
     ]
 }
 

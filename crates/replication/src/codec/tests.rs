@@ -50,25 +50,26 @@ fn any_refusals() -> impl Strategy<Value = Vec<(u16, ItemRefusal)>> {
     )
 }
 
-fn any_frame() -> impl Strategy<Value = Frame> {
+fn any_frame() -> impl Strategy<Value = PeerFrame> {
     prop_oneof![
         (any::<u64>(), prop::collection::vec(any_item(), 0..40))
-            .prop_map(|(seq, items)| Frame::Batch { seq, items }),
+            .prop_map(|(seq, items)| PeerFrame::Batch { seq, items }),
         (any::<u64>(), prop::collection::vec((any_record(), any::<bool>()), 0..40)).prop_map(
             |(id, records)| {
                 let places = (0_u16..).zip(&records);
                 let cached = places.filter(|(_, (_, cache))| *cache).map(|(place, _)| place).collect();
                 let records = records.iter().map(|(record, _)| *record).collect();
-                Frame::Chunk { id, records, cached }
+                PeerFrame::Chunk { id, records, cached }
             }
         ),
-        (any::<u64>(), any_refusals()).prop_map(|(seq, refused)| Frame::Signal(Signal::Ack { seq, refused })),
         (any::<u64>(), any_refusals())
-            .prop_map(|(id, refused)| Frame::Signal(Signal::ChunkAck { id, refused })),
+            .prop_map(|(seq, refused)| PeerFrame::Signal(Signal::Ack { seq, refused })),
+        (any::<u64>(), any_refusals())
+            .prop_map(|(id, refused)| PeerFrame::Signal(Signal::ChunkAck { id, refused })),
     ]
 }
 
-fn decode_all(pieces: &[&[u8]]) -> Result<Vec<Frame>, CodecError> {
+fn decode_all(pieces: &[&[u8]]) -> Result<Vec<PeerFrame>, CodecError> {
     let mut decoder = FrameDecoder::new();
     let mut frames = Vec::new();
     for piece in pieces {
@@ -144,7 +145,7 @@ fn control_message_cannot_allocate_beyond_its_limit() {
     body.extend_from_slice(&7u64.to_le_bytes());
     body.extend_from_slice(&(1u64 << 60).to_le_bytes());
     assert_eq!(decode_body(KIND_CONTROL, &body), Err(CodecError::Signal));
-    let fine = encode(&Frame::Signal(Signal::Ack { seq: 7, refused: vec![] }));
+    let fine = encode(&PeerFrame::Signal(Signal::Ack { seq: 7, refused: vec![] }));
     assert_eq!(
         fine[HEADER_LEN..HEADER_LEN + 12],
         body[..12],
@@ -154,7 +155,7 @@ fn control_message_cannot_allocate_beyond_its_limit() {
 
 #[test]
 fn other_versions_and_protocols_get_specific_errors() {
-    let frame = Frame::Signal(Signal::Ack { seq: 1, refused: vec![] });
+    let frame = PeerFrame::Signal(Signal::Ack { seq: 1, refused: vec![] });
     let mut version = encode(&frame);
     version[4] = VERSION + 1;
     assert_eq!(decode_all(&[&version]), Err(CodecError::Version(VERSION + 1)));
@@ -168,7 +169,7 @@ fn nat_backends_on_one_address_keep_their_ports() {
         let backend = phalanx_flow::BackendId::new([10, 0, 2, 21].into(), phalanx_flow::Method::Nat, port);
         Item::Associate { record: Record { backend, ..record(1, 1) }, cache: false }
     };
-    let frame = Frame::Batch { seq: 1, items: vec![associate(8080), associate(8081)] };
+    let frame = PeerFrame::Batch { seq: 1, items: vec![associate(8080), associate(8081)] };
     let bytes = encode(&frame);
     let dictionary = bytes.len() - 2 * (ITEM_LEN + BACKEND_LEN);
     assert_eq!(bytes[dictionary + 16..][..4], [0x1f, 0x90, 3, 4], "port, method and family");
@@ -177,7 +178,8 @@ fn nat_backends_on_one_address_keep_their_ports() {
 
 #[test]
 fn every_reserved_byte_and_number_is_checked() {
-    let frame = Frame::Batch { seq: 1, items: vec![Item::Associate { record: record(1, 1), cache: false }] };
+    let frame =
+        PeerFrame::Batch { seq: 1, items: vec![Item::Associate { record: record(1, 1), cache: false }] };
     let bytes = encode(&frame);
     let item = bytes.len() - ITEM_LEN;
     let dictionary = item - BACKEND_LEN;
@@ -201,7 +203,7 @@ fn every_reserved_byte_and_number_is_checked() {
 
     // Only an item with a record has a block.
     let items = vec![Item::End { key: key(1), created_at: 1, idle_ms: 0, cache: false }];
-    let mut bytes = encode(&Frame::Batch { seq: 1, items });
+    let mut bytes = encode(&PeerFrame::Batch { seq: 1, items });
     *bytes.last_mut().expect("an item") = 1;
     assert!(matches!(decode_all(&[&bytes]), Err(CodecError::Unknown(_))));
 }
@@ -209,7 +211,7 @@ fn every_reserved_byte_and_number_is_checked() {
 #[test]
 fn a_transfer_table_carries_associations_only() {
     let items = vec![Item::End { key: key(1), created_at: 1, idle_ms: 0, cache: false }];
-    let mut bytes = encode(&Frame::Batch { seq: 1, items });
+    let mut bytes = encode(&PeerFrame::Batch { seq: 1, items });
     assert!(decode_all(&[&bytes]).is_ok());
     bytes[5] = KIND_CHUNK;
     assert_eq!(decode_all(&[&bytes]), Err(CodecError::Unknown("item in a transfer table")));
@@ -219,9 +221,10 @@ fn a_transfer_table_carries_associations_only() {
 fn protected_flag_is_not_sent() {
     let mut ours = record(1, 1);
     ours.flags = FlowFlags(FlowFlags::PROTECTED | FlowFlags::DORMANT);
-    let bytes = encode(&Frame::Batch { seq: 1, items: vec![Item::Associate { record: ours, cache: false }] });
+    let bytes =
+        encode(&PeerFrame::Batch { seq: 1, items: vec![Item::Associate { record: ours, cache: false }] });
     let frames = decode_all(&[&bytes]).unwrap();
-    let [Frame::Batch { items, .. }] = frames.as_slice() else { panic!("one batch") };
+    let [PeerFrame::Batch { items, .. }] = frames.as_slice() else { panic!("one batch") };
     let Item::Associate { record, .. } = items[0] else { panic!("an association") };
     assert_eq!(record.flags, FlowFlags(FlowFlags::DORMANT));
 }
@@ -235,7 +238,7 @@ fn a_full_chunk_fits_into_a_frame() {
             record
         })
         .collect();
-    let frame = Frame::Chunk { id: 1, records, cached: Vec::new() };
+    let frame = PeerFrame::Chunk { id: 1, records, cached: Vec::new() };
     let bytes = encode(&frame);
     assert_eq!(bytes.len(), HEADER_LEN + MAX_BODY);
     assert_eq!(decode_all(&[&bytes]), Ok(vec![frame]));

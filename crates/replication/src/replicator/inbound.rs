@@ -10,7 +10,8 @@ use super::expiry::IDLE_SLACK_MS;
 use super::fanout::CLOCK_KEY;
 use super::tuple_reuse::Removal;
 use super::{
-    Event, FlowVersion, Flows, Frame, Holders, Item, ItemRefusal, Replicator, Signal, Unprotected, Upserted,
+    Event, FlowVersion, Flows, Holders, Item, ItemRefusal, PeerFrame, Replicator, Signal, Unprotected,
+    Upserted,
 };
 
 /// The records of a peer's frame that were refused, by index in the frame.
@@ -21,34 +22,34 @@ pub(super) fn version(record: &Record) -> FlowVersion {
 }
 
 impl Replicator {
-    pub(super) fn handle_frame(&mut self, flows: &mut dyn Flows, from: MemberId, frame: Frame) {
+    pub(super) fn handle_frame(&mut self, flows: &mut dyn Flows, from: MemberId, frame: PeerFrame) {
         // Pins are no records, and a joining member needs them before it has a view.
-        if !self.is_enabled() && !matches!(frame, Frame::Signal(Signal::Pins(_))) {
+        if !self.is_enabled() && !matches!(frame, PeerFrame::Signal(Signal::Pins(_))) {
             self.counters.ignored += 1;
             return;
         }
         match frame {
-            Frame::Batch { seq, items } => {
+            PeerFrame::Batch { seq, items } => {
                 let refused = self.apply_items(flows, from, items);
                 self.acknowledge(from, Signal::Ack { seq, refused });
             }
-            Frame::Chunk { id, records, cached } => {
+            PeerFrame::Chunk { id, records, cached } => {
                 let applied_before = self.counters.applied;
                 let refused = self.apply_chunk(flows, from, records, &cached);
                 self.counters.applied_of_transfers += self.counters.applied - applied_before;
                 self.acknowledge(from, Signal::ChunkAck { id, refused });
             }
-            Frame::Signal(Signal::Ack { seq, refused }) => self.handle_ack(flows, from, seq, refused),
-            Frame::Signal(Signal::ChunkAck { id, refused }) => {
+            PeerFrame::Signal(Signal::Ack { seq, refused }) => self.handle_ack(flows, from, seq, refused),
+            PeerFrame::Signal(Signal::ChunkAck { id, refused }) => {
                 self.handle_chunk_ack(flows, from, id, refused);
             }
-            Frame::Signal(Signal::Digests(digests)) => {
+            PeerFrame::Signal(Signal::Digests(digests)) => {
                 self.events.push_back(Event::Digests { from, digests });
             }
-            Frame::Signal(Signal::Differing { round, rows }) => {
+            PeerFrame::Signal(Signal::Differing { round, rows }) => {
                 self.events.push_back(Event::Differing { from, round, rows });
             }
-            Frame::Signal(Signal::Pins(pins)) => self.events.push_back(Event::Pins(pins)),
+            PeerFrame::Signal(Signal::Pins(pins)) => self.events.push_back(Event::Pins(pins)),
         }
     }
 

@@ -969,7 +969,7 @@ fn an_end_leaves_an_entry_that_has_seen_a_packet_since() {
             idle_ms: idle_ms + IDLE_SLACK_MS,
             cache: false,
         };
-        let bytes = codec::encode(&Frame::Batch { seq: 0, items: vec![end] });
+        let bytes = codec::encode(&PeerFrame::Batch { seq: 0, items: vec![end] });
         let now = world.now;
         let Node { replicator, table, .. } = world.node(1);
         replicator.ended = CreationTimes::new(10, SECOND);

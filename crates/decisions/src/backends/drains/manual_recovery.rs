@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use phalanx_config::{BackendSpec, OnRecovery, ServiceSpec, Spares};
-use phalanx_control::overrides::{OverrideValue, Overrides, Subject};
+use phalanx_control::overrides::{OverrideSubject, OverrideValue, Overrides};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::{BackendKey, ServiceKey};
 
@@ -83,7 +83,7 @@ impl ManualRecovery {
             let replaced = self.replaced(service, health, &selected);
             let drain_of = |backend: &BackendSpec| {
                 overrides
-                    .get(now, &Subject::Backend(key, backend.key()))
+                    .get(now, &OverrideSubject::Backend(key, backend.key()))
                     .filter(|set| set.value == OverrideValue::Drain)
             };
             let is_provisional =

@@ -19,7 +19,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use phalanx_config::{BackendSpec, Balance, ServiceSpec};
-use phalanx_control::overrides::{Cause, Override, OverrideRequest, OverrideValue, Overrides, Subject};
+use phalanx_control::overrides::{
+    Cause, Override, OverrideRequest, OverrideSubject, OverrideValue, Overrides,
+};
 use phalanx_flow::{BackendId, MemberId};
 use phalanx_forwarder::{ServiceKey, Totals, TrafficKey};
 
@@ -350,8 +352,8 @@ fn is_failure(set: &Override) -> bool {
     set.cause() == Some(Cause::Failure)
 }
 
-const fn subject((service, backend): &ServiceBackend) -> Subject {
-    Subject::Backend(*service, *backend)
+const fn subject((service, backend): &ServiceBackend) -> OverrideSubject {
+    OverrideSubject::Backend(*service, *backend)
 }
 
 pub(super) fn request(key: &ServiceBackend, value: OverrideValue, author: &str) -> OverrideRequest {

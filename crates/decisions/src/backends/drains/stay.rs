@@ -6,7 +6,7 @@
 use std::time::Instant;
 
 use phalanx_config::{BackendSpec, OnRecovery, ServiceSpec};
-use phalanx_control::overrides::{Cause, OverrideValue, Overrides, Subject};
+use phalanx_control::overrides::{Cause, OverrideSubject, OverrideValue, Overrides};
 
 use super::manual_recovery::has_outlived;
 use super::provisional::request;
@@ -55,7 +55,7 @@ pub(crate) fn decide_standbys(
 
     let mut returning = writers.returning_servers(known);
     returning.retain(|(service, backend)| {
-        let set = context.overrides.overrides().get(now, &Subject::Backend(*service, *backend));
+        let set = context.overrides.overrides().get(now, &OverrideSubject::Backend(*service, *backend));
         set.is_none_or(|set| !matches!(set.value, OverrideValue::Drain | OverrideValue::Weight(0)))
     });
     let drains =
@@ -66,7 +66,8 @@ pub(crate) fn decide_standbys(
 /// Returns the standby backend that a service needs, if all its undrained backends have failed.
 fn recall(known: &Knowledge, now: Instant, service: &ServiceSpec, overrides: &Overrides) -> Option<Recall> {
     let key = service.key();
-    let override_of = |backend: &BackendSpec| overrides.get(now, &Subject::Backend(key, backend.key()));
+    let override_of =
+        |backend: &BackendSpec| overrides.get(now, &OverrideSubject::Backend(key, backend.key()));
     let result = |backend: &BackendSpec| known.own_result(service, backend);
     let mut failed = Vec::new();
     for backend in &service.backends {
@@ -106,7 +107,7 @@ fn has_pending_override(
     overrides: &Overrides,
     (service, backend): &ServiceBackend,
 ) -> bool {
-    let subject = Subject::Backend(*service, *backend);
+    let subject = OverrideSubject::Backend(*service, *backend);
     let version = |overrides: &Overrides| overrides.latest(&subject).map(|set| set.version);
     version(overrides) != version(&known.overrides_in_force)
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use phalanx_config::{BackendSpec, OnFailure, Protocol, ServiceSpec};
-use phalanx_control::overrides::{Override, Overrides, Subject};
+use phalanx_control::overrides::{Override, OverrideSubject, Overrides};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{BackendId, MemberId, Method};
 use phalanx_forwarder::BackendKey;
@@ -92,19 +92,22 @@ impl Evidence<'_> {
         let has_deadline =
             |set: &Override| set.resets.is_some_and(|at| self.now < at) && !service.enforces_one_writer();
         // Members clear a provisional drain only while none of them votes against the backend.
-        let is_postponed = |subject: Subject| {
+        let is_postponed = |subject: OverrideSubject| {
             self.overrides
                 .get(self.now, &subject)
                 .is_some_and(|set| set.is_provisional() || has_deadline(set))
         };
-        let of_member = server.member.map(|member| Subject::Member(member.0));
+        let of_member = server.member.map(|member| OverrideSubject::Member(member.0));
         let has_taken_over = |other: &BackendSpec| {
             !other.spare
                 && other.effective_weight() > 0
                 && self.health.is_usable(service.key(), service.backend_id(other))
         };
         service.backends.iter().any(has_taken_over)
-            && !of_member.into_iter().chain([Subject::Backend(service.key(), server.key())]).any(is_postponed)
+            && !of_member
+                .into_iter()
+                .chain([OverrideSubject::Backend(service.key(), server.key())])
+                .any(is_postponed)
     }
 }
 
@@ -133,7 +136,7 @@ pub(crate) fn dead_machines(
 /// Returns the service's backends whose drain deadline has passed.
 pub(crate) fn overdue(now: Instant, service: &ServiceSpec, overrides: &Overrides) -> Vec<BackendId> {
     let is_due = |member: MemberId| {
-        overrides.get(now, &Subject::Member(member.0)).is_some_and(|set| set.is_resetting(now))
+        overrides.get(now, &OverrideSubject::Member(member.0)).is_some_and(|set| set.is_resetting(now))
     };
     let of_members = service.backends.iter().filter(|server| server.member.is_some_and(is_due));
     overrides

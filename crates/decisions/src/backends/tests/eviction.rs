@@ -64,7 +64,7 @@ fn drained_server_keeps_its_connections_until_the_deadline() {
     let cluster = pair("..", OnMove::Reset);
     let mut overrides = Overrides::clone(cluster.overrides());
     let drain = OverrideRequest {
-        subject: Subject::Backend(cluster.service().key(), backend(1)),
+        subject: OverrideSubject::Backend(cluster.service().key(), backend(1)),
         value: OverrideValue::Drain,
         author: "alice".to_owned(),
         lasts: None,
@@ -87,7 +87,7 @@ fn deadline_of_a_drain_also_ends_the_connections_of_an_earlier_method() {
         });
         let service = cluster.service();
         let drain = OverrideRequest {
-            subject: Subject::Backend(service.key(), service.backends[0].key()),
+            subject: OverrideSubject::Backend(service.key(), service.backends[0].key()),
             value: OverrideValue::Drain,
             author: "alice".to_owned(),
             lasts: None,

@@ -103,7 +103,7 @@ fn spare_waits_again_when_a_provisional_drain_is_cleared_but_not_after_an_undrai
         member.peer_vote = Some(Vote::NotUnhealthy);
         member.set_members("..");
         let undrain = OverrideRequest {
-            subject: Subject::Backend(member.service.key(), backend(0)),
+            subject: OverrideSubject::Backend(member.service.key(), backend(0)),
             value: OverrideValue::File,
             author: author.to_owned(),
             lasts: None,

@@ -114,7 +114,7 @@ impl Member {
         let letter = |backend: &BackendSpec| match self
             .overrides
             .overrides()
-            .get(self.now, &Subject::Backend(self.service.key(), backend.key()))
+            .get(self.now, &OverrideSubject::Backend(self.service.key(), backend.key()))
         {
             Some(drain) if drain.is_provisional() => 'p',
             Some(_) => 'f',

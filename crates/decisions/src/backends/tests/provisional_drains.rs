@@ -12,8 +12,8 @@ const PEER: MemberId = MemberId(2);
 const PROVISIONAL: &str = Cause::Failure.provisional_author();
 const FIRM: &str = Cause::Failure.author();
 
-fn subject(cluster: &Cluster, index: usize) -> Subject {
-    Subject::Backend(cluster.service().key(), backend(index))
+fn subject(cluster: &Cluster, index: usize) -> OverrideSubject {
+    OverrideSubject::Backend(cluster.service().key(), backend(index))
 }
 
 /// Returns the cluster's overrides, with one of the peer for a backend.

@@ -15,7 +15,7 @@ use phalanx_flow::key::TCP;
 use phalanx_flow::packet::tcp_flags;
 use phalanx_flow::{FlowKey, Method};
 use phalanx_forwarder::rewrite::bare_packet;
-use phalanx_linux::{Family, FrameSender, Link, Mac};
+use phalanx_linux::{Family, FrameSender, Mac, NetworkLink};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::{Domain, Socket, Type};
 
@@ -32,7 +32,7 @@ const CONNECTIONS: usize = 8;
 pub(super) fn check(facts: &Facts, findings: &mut Findings) -> anyhow::Result<()> {
     let mut routes = Routes::open()?;
     let names = &facts.config.forwarder.interfaces;
-    let links: Vec<Link> = names.iter().filter_map(|name| routes.netlink.link(name).ok()).collect();
+    let links: Vec<NetworkLink> = names.iter().filter_map(|name| routes.netlink.link(name).ok()).collect();
     let advertised = facts.vips.iter().filter(|vip| vip.answered_by.is_some() || !vip.routed_by.is_empty());
     let advertised: BTreeSet<IpAddr> = advertised.map(|vip| vip.address).collect();
     for family in [Family::V4, Family::V6] {
@@ -82,7 +82,7 @@ struct Syns {
 fn check_requests(
     facts: &Facts,
     services: &[&ServiceSpec],
-    links: &[Link],
+    links: &[NetworkLink],
     routes: &mut Routes,
     findings: &mut Findings,
 ) -> anyhow::Result<()> {
@@ -106,7 +106,7 @@ fn check_requests(
     };
     let (_reserved, source) = bind(address)?;
     let selector = Selector::tcp_from(false, source.port()).sent_by(address);
-    let on_interface = |link: &Link| Tap::before_forwarder(&selector.clone().on_interface(link.index));
+    let on_interface = |link: &NetworkLink| Tap::before_forwarder(&selector.clone().on_interface(link.index));
     let mut syns = Syns {
         targets: held.iter().map(|service| first_socket(service)).collect(),
         source,

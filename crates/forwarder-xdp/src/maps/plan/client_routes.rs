@@ -14,7 +14,7 @@ use aya::Ebpf;
 use ipnet::IpNet;
 use phalanx_forwarder::Plan;
 use phalanx_linux::{
-    Family, Link, Lookup, MAIN_TABLE, Netlink, NextHop, Route, RouteKind, bridges_call_netfilter,
+    Family, Lookup, MAIN_TABLE, Netlink, NetworkLink, NextHop, Route, RouteKind, bridges_call_netfilter,
 };
 
 use crate::abi::{
@@ -127,7 +127,8 @@ impl ClientRoutes {
         if versions.is_empty() {
             return Ok(Vec::new());
         }
-        let links: Vec<Link> = interfaces.iter().filter_map(|name| self.netlink.link(name).ok()).collect();
+        let links: Vec<NetworkLink> =
+            interfaces.iter().filter_map(|name| self.netlink.link(name).ok()).collect();
         let indexes: Vec<u32> = links.iter().map(|link| link.index).collect();
         let passes_ipv4 = indexes.iter().all(|index| self.passes_reverse_path(plan, *index));
         let mut addresses = self.netlink.addresses().map_err(io::Error::other)?;

@@ -10,7 +10,7 @@ use std::time::Instant;
 use phalanx_admin::ChangeLevel::{Info, Warning as Warn};
 use phalanx_config::ServiceSpec;
 use phalanx_control::overrides::{
-    OverrideEvent, OverrideExchange, OverrideValue, Overrides, Subject, format_value,
+    OverrideEvent, OverrideExchange, OverrideSubject, OverrideValue, Overrides, format_value,
 };
 use phalanx_control::peer_replies::Replies;
 use phalanx_decisions::actions::configured_value::configured_value;
@@ -20,7 +20,7 @@ use phalanx_forwarder::{BackendKey, Block};
 use phalanx_membership::ClusterView;
 use phalanx_services::{Configured, OverrideStore};
 use phalanx_status::host_events::{OverrideChange, override_events};
-use phalanx_status::{EventHistory, EventKind, Subject as EventSubject, named};
+use phalanx_status::{EventHistory, EventKind, Subject, named};
 use tracing::field::{DisplayValue, display};
 
 use super::known_members::KnownMembers;
@@ -90,7 +90,7 @@ impl OverrideDriver {
         while let Some(event) = self.exchange.poll_event() {
             match event {
                 OverrideEvent::Changed => has_changed = true,
-                OverrideEvent::Replaced(Subject::Block(block)) => self.report_block(now, block),
+                OverrideEvent::Replaced(OverrideSubject::Block(block)) => self.report_block(now, block),
                 OverrideEvent::Replaced(subject) => {
                     let predicate = self.log_override(now, &subject);
                     news.push((subject, predicate));
@@ -136,10 +136,10 @@ impl OverrideDriver {
     }
 
     /// Adds events to the history, each of which is a subject's name and a predicate. Those of one host are combined.
-    fn record_news(&self, news: Vec<(Subject, String)>) {
+    fn record_news(&self, news: Vec<(OverrideSubject, String)>) {
         let mut of_backends = Vec::new();
         for (subject, predicate) in news.into_iter().filter(|(subject, _)| !self.is_in_history(subject)) {
-            if let Subject::Backend(service, backend) = subject {
+            if let OverrideSubject::Backend(service, backend) = subject {
                 let service = self.current().service_name(service).to_owned();
                 of_backends.push(OverrideChange { service, backend, predicate });
             } else {
@@ -152,25 +152,25 @@ impl OverrideDriver {
     }
 
     /// A starting member learns of overrides that were set before its start. The history has those already.
-    fn is_in_history(&self, subject: &Subject) -> bool {
+    fn is_in_history(&self, subject: &OverrideSubject) -> bool {
         let is_old = self.current().latest(subject).is_some_and(|set| set.version.at_ms < self.started_ms);
         is_old && phalanx_forwarder::engine::wall_ms() < self.started_ms + CATCH_UP_MS
     }
 
     /// Adds an event about an override to the history.
-    fn record(&self, level: phalanx_admin::ChangeLevel, subject: &Subject, text: &str) {
+    fn record(&self, level: phalanx_admin::ChangeLevel, subject: &OverrideSubject, text: &str) {
         if level == Info && self.is_in_history(subject) {
             return;
         }
         let subject = match subject {
-            Subject::Backend(service, backend) => {
-                EventSubject::backend(self.current().service_name(*service), *backend)
+            OverrideSubject::Backend(service, backend) => {
+                Subject::backend(self.current().service_name(*service), *backend)
             }
-            Subject::Member(id) => EventSubject::member(*id),
-            Subject::Site(_) => EventSubject::default(),
-            Subject::Block(block) => block
+            OverrideSubject::Member(id) => Subject::member(*id),
+            OverrideSubject::Site(_) => Subject::default(),
+            OverrideSubject::Block(block) => block
                 .service
-                .map(|key| EventSubject::service(self.current().service_name(key)))
+                .map(|key| Subject::service(self.current().service_name(key)))
                 .unwrap_or_default(),
         };
         self.history.add(EventKind::Override, level, subject, text);
@@ -178,9 +178,9 @@ impl OverrideDriver {
 
     /// Logs the runtime override that now applies to a backend, member or site, and who set it. Returns the predicate
     /// for its event.
-    fn log_override(&self, now: Instant, subject: &Subject) -> String {
+    fn log_override(&self, now: Instant, subject: &OverrideSubject) -> String {
         let (service, backend, member) = log_fields(self.current(), subject);
-        let site = if let Subject::Site(name) = subject { Some(name.as_str()) } else { None };
+        let site = if let OverrideSubject::Site(name) = subject { Some(name.as_str()) } else { None };
         let active = self.current().get(now, subject);
         let Some(set) = active.filter(|set| !matches!(set.value, OverrideValue::File)) else {
             tracing::info!(service, backend, member, site, "override cleared");
@@ -193,7 +193,7 @@ impl OverrideDriver {
 
     /// Logs that a prefix is now blocked, or why it no longer is.
     fn report_block(&self, now: Instant, block: Block) {
-        let subject = Subject::Block(block);
+        let subject = OverrideSubject::Block(block);
         let Some(set) = self.current().latest(&subject) else { return };
         let (name, prefix) = (name_lookup::describe(self.current(), &subject), display(block.prefix));
         let (service, author, origin) =
@@ -227,7 +227,7 @@ impl OverrideDriver {
                     block.prefix
                 );
                 tracing::warn!(service, prefix = %block.prefix, detail, "block no longer applies");
-                self.record(Warn, &Subject::Block(block), &detail);
+                self.record(Warn, &OverrideSubject::Block(block), &detail);
             }
         }
     }
@@ -236,7 +236,7 @@ impl OverrideDriver {
     /// or port, or its backend keeps its address but gets another port. `old` is the previous configuration.
     fn warn_left_behind(&self, now: Instant, old: &[ServiceSpec], services: &[ServiceSpec]) {
         for (subject, _) in self.current().active(now) {
-            let Subject::Backend(key, backend) = subject else { continue };
+            let OverrideSubject::Backend(key, backend) = subject else { continue };
             let Some(before) = old.iter().find(|one| one.key() == *key) else { continue };
             let service = &before.name;
             let change = match services.iter().find(|one| one.key() == *key) {
@@ -322,15 +322,15 @@ impl Confirmation {
 /// Returns the log fields `service`, `backend` and `member` of a subject. Those that do not apply are omitted.
 fn log_fields<'a>(
     overrides: &'a Overrides,
-    subject: &Subject,
+    subject: &OverrideSubject,
 ) -> (Option<&'a str>, Option<DisplayValue<BackendKey>>, Option<DisplayValue<u32>>) {
     match subject {
-        Subject::Backend(service, backend) => {
+        OverrideSubject::Backend(service, backend) => {
             (Some(overrides.service_name(*service)), Some(display(*backend)), None)
         }
-        Subject::Site(_) => (None, None, None),
-        Subject::Member(id) => (None, None, Some(display(*id))),
-        Subject::Block(block) => (block.service.map(|key| overrides.service_name(key)), None, None),
+        OverrideSubject::Site(_) => (None, None, None),
+        OverrideSubject::Member(id) => (None, None, Some(display(*id))),
+        OverrideSubject::Block(block) => (block.service.map(|key| overrides.service_name(key)), None, None),
     }
 }
 

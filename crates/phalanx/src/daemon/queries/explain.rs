@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use phalanx_admin::{Explain, FlowQuery, Holder};
 use phalanx_config::{BackendSpec, ServiceSpec};
-use phalanx_control::overrides::{Overrides, Subject};
+use phalanx_control::overrides::{OverrideSubject, Overrides};
 use phalanx_flow::{FlowKey, FlowState, MemberId, Method};
 use phalanx_forwarder::BackendKey;
 use phalanx_forwarder::engine::FlowSnapshot;
@@ -204,7 +204,7 @@ fn denial(overrides: &Overrides, service: &ServiceSpec, client: IpAddr) -> Optio
     let left = set.ends.map(|ends| Duration::from_secs(ends.saturating_duration_since(now).as_secs()));
     let until =
         left.map(|left| format!(", for another {}", humantime::format_duration(left))).unwrap_or_default();
-    Some(format!("{} has blocked {}{until}", set.author, overrides.describe(&Subject::Block(block))))
+    Some(format!("{} has blocked {}{until}", set.author, overrides.describe(&OverrideSubject::Block(block))))
 }
 
 /// Describes what else than the hash chooses the backend. `is_new`: no member has a record of the flow.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use phalanx_admin::{Done, Forecast};
 use phalanx_config::counted;
-use phalanx_control::overrides::Subject;
+use phalanx_control::overrides::OverrideSubject;
 use phalanx_decisions::actions::drain_exception;
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
@@ -17,7 +17,7 @@ use crate::daemon::operator_request::Reply;
 /// An action that was validated and not performed.
 pub(in crate::daemon) struct Rehearsal {
     /// The backends, the member or the site that would take no new connections.
-    pub(in crate::daemon) subjects: Vec<Subject>,
+    pub(in crate::daemon) subjects: Vec<OverrideSubject>,
     /// A deadline would end the backends' remaining connections.
     pub(in crate::daemon) has_deadline: bool,
     /// The member would exit.
@@ -40,22 +40,22 @@ async fn forecast(counter: Arc<Counter>, rehearsal: Rehearsal) -> Done {
     let totals = counter.exact_totals().await;
     warnings.extend(totals.iter().flat_map(|totals| totals.coverage(std::time::Instant::now()).warnings));
     let status = handle.shared.status.load_full();
-    let active = |subject: &Subject| match (subject, &totals) {
-        (Subject::Site(site), Some(totals)) => {
+    let active = |subject: &OverrideSubject| match (subject, &totals) {
+        (OverrideSubject::Site(site), Some(totals)) => {
             let members = status.cluster.members.iter().filter(|member| member.metadata.site == *site);
             members.filter_map(|member| Some(totals.member(member.id)?.1.active)).sum()
         }
-        (_, None) | (Subject::Block(_), _) => 0,
-        (Subject::Backend(service, backend), Some(totals)) => {
+        (_, None) | (OverrideSubject::Block(_), _) => 0,
+        (OverrideSubject::Backend(service, backend), Some(totals)) => {
             totals.service(*service).1.get(backend).map_or(0, |usage| usage.active)
         }
-        (Subject::Member(id), Some(totals)) => {
+        (OverrideSubject::Member(id), Some(totals)) => {
             totals.member(MemberId(*id)).map_or(0, |(_, usage)| usage.active)
         }
     };
     let count = subjects.iter().map(active).sum();
     let connections = |count: u64| counted(count as usize, "connection", "connections");
-    let (forecast, text) = if let [Subject::Member(id)] = subjects[..] {
+    let (forecast, text) = if let [OverrideSubject::Member(id)] = subjects[..] {
         let forecast = forecast_for_member(handle, MemberId(id), count, exits);
         let Forecast { stay, moved, broken, vips } = &forecast;
         let vips = match &vips[..] {
@@ -68,7 +68,7 @@ async fn forecast(counter: Arc<Counter>, rehearsal: Rehearsal) -> Done {
             .iter()
             .filter_map(|service| Some((service.key(), service.server_of(MemberId(id))?)));
         let on_server = servers
-            .map(|(key, server)| active(&Subject::Backend(key, server.key())))
+            .map(|(key, server)| active(&OverrideSubject::Backend(key, server.key())))
             .reduce(|sum, count| sum + count);
         let then = if has_deadline { " until the deadline" } else { " while its host runs" };
         let text = [
@@ -91,7 +91,7 @@ async fn forecast(counter: Arc<Counter>, rehearsal: Rehearsal) -> Done {
             }),
         ];
         (forecast, text.into_iter().flatten().collect::<Vec<_>>().join("; "))
-    } else if let [Subject::Site(site)] = &subjects[..] {
+    } else if let [OverrideSubject::Site(site)] = &subjects[..] {
         let is_there =
             |id: &u32| status.cluster.get(MemberId(*id)).is_some_and(|member| member.metadata.site == *site);
         let mut routed = handle.shared.advertiser.current().statuses_of_all_sites(&status.all_sites.services);
@@ -125,7 +125,7 @@ async fn forecast(counter: Arc<Counter>, rehearsal: Rehearsal) -> Done {
         let except = drain_exception(status.services.iter().filter(|service| {
             subjects
                 .iter()
-                .any(|subject| matches!(subject, Subject::Backend(key, _) if *key == service.key()))
+                .any(|subject| matches!(subject, OverrideSubject::Backend(key, _) if *key == service.key()))
         }));
         let text = format!(
             "{backends} would get no new connections{except}; {} would stay; {then}",

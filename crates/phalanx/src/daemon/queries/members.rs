@@ -9,7 +9,7 @@ use phalanx_flow::member::Liveness;
 use phalanx_membership::{MemberState, MemberView};
 
 use super::{Source, liveness_name};
-use phalanx_control::overrides::Subject;
+use phalanx_control::overrides::OverrideSubject;
 use phalanx_status::state_name;
 
 /// Describes the planned change that a member has requested, or the merge that it waits for.
@@ -78,7 +78,7 @@ impl Source {
                     rows_owned: of_member.owned,
                     rows_backed_up: of_member.backed_up,
                     answers_for: answers.remove(&member.id).unwrap_or_default(),
-                    overridden: status.overridden(self.member.local, &Subject::Member(member.id.0)),
+                    overridden: status.overridden(self.member.local, &OverrideSubject::Member(member.id.0)),
                 }
             })
             .collect();

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use phalanx_admin::{BlockStatus, DrainedSite, Override, OverrideStatus};
-use phalanx_control::overrides::{Subject, format_value};
+use phalanx_control::overrides::{OverrideSubject, format_value};
 use phalanx_decisions::actions::configured_value::configured_value;
 use phalanx_flow::MemberId;
 
@@ -17,7 +17,7 @@ impl Status {
             Some(BlockStatus {
                 prefix: block.prefix,
                 service: block.service.map(|key| self.overrides.service_name(key).to_owned()),
-                overridden: self.overridden(local, &Subject::Block(block))?,
+                overridden: self.overridden(local, &OverrideSubject::Block(block))?,
             })
         });
         let mut blocks: Vec<BlockStatus> = blocks.collect();
@@ -27,7 +27,7 @@ impl Status {
 
     pub(super) fn drained_sites(&self, local: MemberId) -> Vec<DrainedSite> {
         let describe = |site: &str| {
-            let overridden = self.overridden(local, &Subject::Site(site.to_owned()))?;
+            let overridden = self.overridden(local, &OverrideSubject::Site(site.to_owned()))?;
             Some(DrainedSite {
                 site: site.to_owned(),
                 overridden,
@@ -51,8 +51,10 @@ impl Status {
             let entry =
                 OverrideStatus { service: None, backend: None, member: None, absent: true, overridden };
             present.push(match subject {
-                Subject::Member(id) if !members.contains(id) => OverrideStatus { member: Some(*id), ..entry },
-                Subject::Backend(service, backend) => {
+                OverrideSubject::Member(id) if !members.contains(id) => {
+                    OverrideStatus { member: Some(*id), ..entry }
+                }
+                OverrideSubject::Backend(service, backend) => {
                     let service = Some(self.overrides.service_name(*service).to_owned());
                     OverrideStatus { service, backend: Some(*backend), ..entry }
                 }
@@ -63,7 +65,7 @@ impl Status {
     }
 
     /// Returns the active override of `subject`.
-    pub(super) fn overridden(&self, local: MemberId, subject: &Subject) -> Option<Override> {
+    pub(super) fn overridden(&self, local: MemberId, subject: &OverrideSubject) -> Option<Override> {
         let now = Instant::now();
         let set = self.overrides.get(now, subject)?;
         let left = |at: Instant| at.saturating_duration_since(now).as_millis() as u64;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use phalanx_admin::{BackendHealth, BackendStatus, Occupancy, Override, ServiceStatus, Services};
 use phalanx_advertise::Advertisements;
 use phalanx_config::{BackendSites, ServiceSpec};
-use phalanx_control::overrides::Subject;
+use phalanx_control::overrides::OverrideSubject;
 use phalanx_decisions::backends::{BackendCheck, Health, expects_vacancy, lacking_roles};
 use phalanx_decisions::sites::site_results;
 use phalanx_flow::{BackendId, Method};
@@ -82,7 +82,7 @@ impl Source {
                     sources: None,
                     traffic: Some(traffic.to(key, id)),
                     overridden: status
-                        .overridden(self.member.local, &Subject::Backend(key, backend.key()))
+                        .overridden(self.member.local, &OverrideSubject::Backend(key, backend.key()))
                         .map(|set| {
                             // The version of an ejection is no time of day.
                             match service

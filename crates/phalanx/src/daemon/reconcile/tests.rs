@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use phalanx_config::{Active, BackendSpec, OnMembers, OwnerSite, ServiceSpec};
-use phalanx_control::overrides::{OverrideRequest, OverrideValue, Overrides, Subject};
+use phalanx_control::overrides::{OverrideRequest, OverrideSubject, OverrideValue, Overrides};
 use phalanx_decisions::backends::server_roles::Roles;
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
@@ -99,7 +99,7 @@ fn peer_server() -> BackendSpec {
     BackendSpec::of_member(PEER, [10, 0, 1, 12].into(), "", "")
 }
 
-fn request(subject: Subject, value: OverrideValue) -> OverrideRequest {
+fn request(subject: OverrideSubject, value: OverrideValue) -> OverrideRequest {
     OverrideRequest { subject, value, author: "alice".to_owned(), lasts: None, deadline: None }
 }
 
@@ -121,15 +121,15 @@ fn reload_file(member: &mut Member, file: Config) -> Reply {
     reload(member, NewSource::File(Box::new(file)))
 }
 
-fn drain(now: Instant, member: &mut Member, subject: Subject) -> Reply {
+fn drain(now: Instant, member: &mut Member, subject: OverrideSubject) -> Reply {
     let mut overrides = Overrides::clone(&member.state.inputs.overrides);
     overrides.set(now, 1, LOCAL, request(subject, OverrideValue::Drain));
     member.state.inputs.overrides = Arc::new(overrides);
     member.state.overrides_in_force()
 }
 
-fn first_backend_of(service: ServiceKey) -> Subject {
-    Subject::Backend(service, backend_address(0).into())
+fn first_backend_of(service: ServiceKey) -> OverrideSubject {
+    OverrideSubject::Backend(service, backend_address(0).into())
 }
 
 #[test]
@@ -246,7 +246,7 @@ fn drain_of_the_member_does_not_wait_for_a_running_rebuild() {
     let mut member = settled(now, checked());
     reload_file(&mut member, checked());
     member.turn(now);
-    drain(now, &mut member, Subject::Member(LOCAL.0));
+    drain(now, &mut member, OverrideSubject::Member(LOCAL.0));
     member.turn(now);
     assert_eq!(member.in_force.drains, Some(Drains { member: true, site: false }));
     assert_eq!(member.in_force.metadata.weight, 0);
@@ -257,7 +257,7 @@ fn weight_stays_until_the_routers_have_stopped_sending() {
     let now = Instant::now();
     let mut member = settled(now, file_with_sites());
     let weight = member.in_force.metadata.weight;
-    drain(now, &mut member, Subject::Site(SITES[0].to_owned()));
+    drain(now, &mut member, OverrideSubject::Site(SITES[0].to_owned()));
     let mut gossiped = Vec::new();
     while let Some(change) = member.state.poll_change(now, &member.verdicts) {
         match change {

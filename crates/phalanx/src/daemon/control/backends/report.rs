@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use phalanx_admin::Event;
 use phalanx_config::{OnRecovery, ServiceSpec};
-use phalanx_control::overrides::{Cause, Overrides, Subject};
+use phalanx_control::overrides::{Cause, OverrideSubject, Overrides};
 use phalanx_decisions::backends::health_events::{ChangeMeaning, HealthEvent};
 use phalanx_decisions::backends::{FailoverProblem, Health, HealthChange, HealthTable, expects_vacancy};
 use phalanx_flow::BackendId;
@@ -127,7 +127,7 @@ impl Report {
             log_recovery(spec, before, health);
         }
         for (subject, set) in overrides.active(now).filter(|(_, set)| set.cause() == Some(Cause::Failure)) {
-            let Subject::Backend(key, backend) = subject else { continue };
+            let OverrideSubject::Backend(key, backend) = subject else { continue };
             // An override outlasts the removal of its backend, which is then no problem any more. With `stay`, members lift the
             // drain by themselves.
             if !services.iter().any(|service| {
@@ -201,7 +201,7 @@ fn describe(finding: FailoverProblem, names: &Overrides) -> Condition {
         }
         FailoverProblem::FailoverBlocked { backend: (key, backend), objector } => {
             let service = names.service_name(key);
-            let name = names.describe(&Subject::Backend(key, backend));
+            let name = names.describe(&OverrideSubject::Backend(key, backend));
             let detail = format!(
                 "{name} fails this member's checks but not those of member {}, so this member may not fail over, and ignores \
                  the service's new connections; mend this member's path to the backend, or run `phalanx drain {service} {backend}` \
@@ -213,7 +213,7 @@ fn describe(finding: FailoverProblem, names: &Overrides) -> Condition {
         }
         FailoverProblem::FailoverDisputed((key, backend)) => {
             let service = names.service_name(key);
-            let name = names.describe(&Subject::Backend(key, backend));
+            let name = names.describe(&OverrideSubject::Backend(key, backend));
             let detail = format!(
                 "the other side of a partition has failed over from {name}, which worked for this member meanwhile, so two \
                  servers may have taken writes; it stays drained"

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use phalanx_admin::{Done, LeaveOrder, OperatorAction, Refusal};
-use phalanx_control::overrides::{MAX_RECORDS, OverrideRequest, Subject};
+use phalanx_control::overrides::{MAX_RECORDS, OverrideRequest, OverrideSubject};
 use phalanx_decisions::actions::ActionContext;
 use phalanx_decisions::handshakes::ejection;
 use phalanx_decisions::member::leave::resets_connections;
@@ -71,7 +71,7 @@ impl ControlDriver {
             OperatorAction::Leave(order) => {
                 return match self.order_leave(&order) {
                     Ok(done) if order.dry_run => {
-                        let subjects = vec![Subject::Member(self.state.file().member.id.0)];
+                        let subjects = vec![OverrideSubject::Member(self.state.file().member.id.0)];
                         Rehearsal { subjects, has_deadline: false, exits: true, warnings: done.warnings }
                             .answer(&self.queries, reply);
                     }

@@ -251,16 +251,16 @@ fn random_site(rng: &mut StdRng) -> String {
 
 fn random_override(rng: &mut StdRng) -> OverrideRequest {
     let (subject, value) = match rng.random_range(0..8) {
-        0 => (Subject::Member(rng.random_range(1..3)), OverrideValue::Drain),
-        1 => (Subject::Site(random_site(rng)), OverrideValue::Drain),
+        0 => (OverrideSubject::Member(rng.random_range(1..3)), OverrideValue::Drain),
+        1 => (OverrideSubject::Site(random_site(rng)), OverrideValue::Drain),
         2 => {
             let prefix = IpAddr::from([198, 51, 100, rng.random_range(0..2)]).into();
-            (Subject::Block(Block { service: None, prefix }), OverrideValue::Block)
+            (OverrideSubject::Block(Block { service: None, prefix }), OverrideValue::Block)
         }
         choice => {
             let backend = backend_address(rng.random_range(0..BACKENDS)).into();
             let value = if choice == 3 { OverrideValue::Weight(7) } else { OverrideValue::Drain };
-            (Subject::Backend(random_key(rng), backend), value)
+            (OverrideSubject::Backend(random_key(rng), backend), value)
         }
     };
     request(subject, if rng.random_bool(0.3) { OverrideValue::File } else { value })

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_admin::{Done, Order, Refusal, VipStatus};
-use phalanx_config::{MAX_WEIGHT, OnRecovery, Protocol, ServiceSpec};
+use phalanx_config::{BackendSpec, MAX_WEIGHT, OnRecovery, Protocol, ServiceSpec};
 use phalanx_control::overrides::{
     Cause, MAX_DURATION, Override, OverrideExchange, OverrideRequest, OverrideSubject, OverrideValue,
     operator,
@@ -444,26 +444,29 @@ impl ActionContext<'_> {
         let share = if self.has_local_sites { service.share_of(self.site) } else { None };
         let share = share.filter(|share| share.backends.iter().any(|one| backends.contains(&one.key())));
         let service = share.as_ref().unwrap_or(service);
-        let has_other = |healthy: bool| {
-            service.backends.iter().any(|one| {
-                let is_healthy = self.health.is_usable(service.key(), service.backend_id(one));
-                let takes_connections = one.effective_weight() > 0 && (is_healthy || !healthy);
-                !backends.contains(&one.key()) && (takes_connections || self.is_on_standby(service, one))
-            })
-        };
+        let others = || service.backends.iter().filter(|one| !backends.contains(&one.key()));
+        // Members lift the drain of a standby as soon as it is needed.
+        let can_take_over =
+            |one: &BackendSpec| self.is_usable(service, one) || self.is_on_standby(service, one);
+        if others().any(can_take_over) {
+            return Ok(());
+        }
+        let has_undrained = others().any(|one| one.effective_weight() > 0);
         let mut drained = service.backends.iter().filter(|one| backends.contains(&one.key()));
         let are_unhealthy =
             drained.all(|one| self.health.is_unhealthy(service.key(), service.backend_id(one)));
-        let why = match (has_other(true), has_other(false)) {
-            (true, _) => return Ok(()),
-            // The service has lost these backends already.
-            (false, true) if are_unhealthy => return Ok(()),
-            (false, true) => "the others are unhealthy or not checked yet",
-            (false, false) => "no other backend accepts new connections",
+        // The service has lost these backends already.
+        if has_undrained && are_unhealthy {
+            return Ok(());
+        }
+        let why = if has_undrained {
+            "the others are unhealthy or not checked yet"
+        } else {
+            "no other backend accepts new connections"
         };
         let are_last =
             if backends.len() == 1 { "is the last usable backend" } else { "are the last usable backends" };
-        let advice = if service.is_primary_only() && has_other(false) {
+        let advice = if service.is_primary_only() && has_undrained {
             "; to take the primary out, first switch the database over to a replica, and wait until `phalanx services` \
              shows that"
         } else {

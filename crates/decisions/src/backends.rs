@@ -8,6 +8,16 @@
 //! ```
 //! [`Verdicts`] has the whole loop. The daemon and the simulator only pass its inputs and outputs.
 //! The public modules have the decisions about backends that need no votes.
+//!
+//! | term | meaning |
+//! |---|---|
+//! | writer | The one server of a database that may have connections. The members *agree* on it by votes. |
+//! | candidate | The server that this member's own checks would make the writer. |
+//! | substitute | A backend that gets connections only in place of a failed one: a spare, or a promoted replica. |
+//! | withheld | A selected backend gets no new connections yet, because it might be a second writer. |
+//! | wavering | A backend's latest check contradicts its health, which may be about to change. |
+//! | claim | What this member asks its peers to confirm about a backend, before it resets, drains or undrains it. |
+//! | provisional | An automatic drain was set while members were missing, and a peer may still refute it. |
 
 mod checks;
 mod doubt;

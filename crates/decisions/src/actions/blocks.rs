@@ -50,6 +50,7 @@ impl ActionContext<'_> {
         Ok((requests, done))
     }
 
+    /// Validates a block for the one service that `order` names, or else for all.
     fn block_in_service(&self, order: &BlockOrder) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         let prefix = prefix(order)?;
         let lasts = validated_duration(order.for_ms, "for_ms")?;
@@ -96,6 +97,7 @@ impl ActionContext<'_> {
         Ok(name_lookup::service(self.services, name)?.first().copied())
     }
 
+    /// Validates an unblock for the one service that `order` names, or else for all.
     fn unblock_in_service(&self, order: &BlockOrder) -> Result<(Vec<OverrideRequest>, Done), Refusal> {
         refuse_if(
             order.for_ms.is_some(),

@@ -172,6 +172,7 @@ pub fn overridden_subjects(overrides: &Overrides, now: Instant, order: &Order) -
     };
     let matching: Vec<OverrideSubject> =
         overrides.active(now).map(|(subject, _)| subject).filter(is_match).cloned().collect();
+    // An address alone is ambiguous if several services have an override for it.
     let is_one_service = matching
         .windows(2)
         .all(|pair| matches!(pair, [OverrideSubject::Backend(one, _), OverrideSubject::Backend(other, _)] if one == other));

@@ -33,6 +33,7 @@ impl ActionContext<'_> {
             return None;
         }
         let others = || service.backends.iter().filter(|backend| !drained.contains(&backend.key()));
+        // A regular backend comes before a spare, and both before a standby, whose drain the members would have to lift.
         let usable = others().filter(|backend| self.is_usable(service, backend));
         usable
             .min_by_key(|backend| backend.spare)
@@ -53,7 +54,8 @@ impl ActionContext<'_> {
         service: &ServiceSpec,
         drained: &[BackendKey],
     ) -> Result<(), Refusal> {
-        if !service.has_manual_recovery() || order.host.is_none() && order.for_ms.is_none() {
+        let is_passing = order.host.is_some() || order.for_ms.is_some();
+        if !service.has_manual_recovery() || !is_passing {
             return Ok(());
         }
         // A host's drain keeps the drain of a former writer.
@@ -95,7 +97,9 @@ impl ActionContext<'_> {
         spec.is_some_and(|spec| has_standby_drain(self.now, service, spec, self.exchange.overrides()))
     }
 
+    /// Returns true if the backend would take the writes from the present writer as soon as it is usable.
     fn would_displace_writer(&self, service: &ServiceSpec, backend: BackendKey) -> bool {
+        // With a role check, or on the members, the order of the backends does not choose the writer.
         let has_order =
             service.has_one_writer() && service.on_members.is_none() && !service.is_primary_only();
         has_order
@@ -112,7 +116,7 @@ impl ActionContext<'_> {
             .min_by_key(|backend| backend.spare)
     }
 
-    fn is_usable(&self, service: &ServiceSpec, backend: &BackendSpec) -> bool {
+    pub(super) fn is_usable(&self, service: &ServiceSpec, backend: &BackendSpec) -> bool {
         backend.effective_weight() > 0 && self.health.is_usable(service.key(), service.backend_id(backend))
     }
 }

@@ -103,6 +103,7 @@ impl Checks {
             };
             // A running check holds the old key, so a new copy would double the memory.
             let key = unchanged.map_or_else(|| Arc::new(target.key), |old| Arc::clone(&old.key));
+            // Services that have the same check of a backend share one run of it.
             let position = *positions.entry(key).or_insert_with_key(|key| {
                 checks.push((Arc::clone(key), Vec::with_capacity(1)));
                 checks.len() - 1
@@ -237,6 +238,7 @@ impl Checks {
         servers.iter().filter_map(|server| self.reported.get(server)).collect()
     }
 
+    /// Shares the states with other tasks. A peer's report of a server replaces this member's own result.
     fn publish(&self) {
         let reported = self.reports(&self.servers);
         let replaced: HashSet<TargetId> =
@@ -263,7 +265,9 @@ impl Checks {
             return BackendCheck::new(target.id.0, target.id.1, tracker);
         };
         let mut status = lock(&tracked.status).clone();
-        let (old, new) = (&tracked.key, &target.key);
+        let old = &tracked.key;
+        let new = &target.key;
+        // Earlier results still apply if only the schedule of the check has changed.
         if (&old.kind, old.socket, old.timeout) != (&new.kind, new.socket, new.timeout) {
             status.tracker = status.tracker.next(Event::CheckChanged, target.thresholds);
             status.own_address = None;

@@ -59,6 +59,7 @@ impl ReplyWatch {
                 watched.replied_at = Some(now);
                 watched.unanswered.clear();
             } else if !service.backends.iter().any(|backend| is_known_to_reply(service, backend, health)) {
+                // Silence is no sign of a fault unless a check shows that the servers reply.
                 watched.unanswered.clear();
             } else if totals.requests.since(watched.totals.requests).packets > 0 {
                 watched.unanswered.push_back(now);
@@ -91,7 +92,11 @@ impl ReplyWatch {
         };
         for (service, age) in ages {
             if let Some(watched) = self.0.get_mut(&service) {
-                watched.unanswered.retain(|at| now.saturating_duration_since(*at) + SAMPLING_ERROR < age);
+                // The peer forwarded a reply `age` ago, so only the requests that are clearly newer still lack one.
+                let is_after_reply = |requested_at: &Instant| {
+                    now.saturating_duration_since(*requested_at) + SAMPLING_ERROR < age
+                };
+                watched.unanswered.retain(is_after_reply);
             }
         }
     }

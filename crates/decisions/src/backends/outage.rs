@@ -77,6 +77,7 @@ pub(crate) fn ages_of_passes(
             return None;
         }
         if service.on_members.is_some() {
+            // For servers on the members, this member reports only its own, whose state is current.
             let own = service.server_of(known.local).filter(|own| own.effective_weight() > 0)?;
             return known.health.is_usable(*key, service.backend_id(own)).then_some(0);
         }
@@ -106,6 +107,7 @@ pub(crate) fn add_backend_contact(
     {
         return BTreeSet::new();
     }
+    // Each kind of silence counts only if it covers every backend on another host.
     let own_servers = own_servers();
     let backends = known.services.reached_from_here().flat_map(|service| &service.backends);
     let witnesses: BTreeSet<IpAddr> =

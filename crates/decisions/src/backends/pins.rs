@@ -26,9 +26,9 @@ pub fn unpinned(
 ) -> Vec<BackendId> {
     let loses_clients = |backend: &&BackendSpec| {
         let set = overrides.get(now, &OverrideSubject::Backend(service.key(), backend.key()));
-        backend.spare
-            || backend.drain && source == ServiceSource::Kubernetes
-            || set.is_some_and(|set| set.cause().is_some())
+        let lacks_ready_pod = backend.drain && source == ServiceSource::Kubernetes;
+        let is_drained_for_fault = set.is_some_and(|set| set.cause().is_some());
+        backend.spare || lacks_ready_pod || is_drained_for_fault
     };
     let backends = service.backends.iter().filter(|_| service.affinity_timeout.is_some());
     backends.filter(loses_clients).map(|backend| service.backend_id(backend)).collect()

@@ -59,6 +59,7 @@ impl Resets {
         let evidence = self.evidence(now, known, writers, overrides);
         let evictable: Vec<_> =
             known.services.served.iter().map(|service| evidence.evictable(service)).collect();
+        // Only TCP needs votes, because a reset cannot be undone. A backend that stays a candidate keeps its agreement.
         let earlier = std::mem::take(&mut self.candidates);
         for (index, service) in
             known.services.served.iter().enumerate().filter(|(_, service)| service.protocol == Protocol::Tcp)
@@ -178,6 +179,7 @@ impl Resets {
         evictable: &[(BackendId, Ground)],
         overrides: &Overrides,
     ) -> FailedBackends {
+        // These need no vote: an operator has asked for them, or a promotion proves them.
         let mut evicted = overdue(now, service, overrides);
         evicted.extend(writers.removed(service).iter().flat_map(|backend| ids_of(service, *backend)));
         evicted.extend(superseded_primaries(known, service));
@@ -197,6 +199,7 @@ impl Resets {
         let mut failed = FailedBackends { evicted, unprobed, ..FailedBackends::default() };
         for backend in &service.backends {
             let id = service.backend_id(backend);
+            // Only source NAT lets members reach a server in the name of its clients, and so probe or end their sessions.
             let has_snat = id.snat_endpoint().is_some();
             if has_snat && backend.effective_weight() == 0 {
                 failed.drained.push(id);

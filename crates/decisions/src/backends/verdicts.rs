@@ -178,6 +178,7 @@ impl Verdicts {
         } else {
             checks.health()
         };
+        // The table follows the one in force, because a fallback lasts until a check decides against it.
         let mut health = in_force.next(&services.served, results).with_wavering(checks);
         self.writers.withhold(&self.known, &self.drains, &services.served, &mut health);
         self.selector.select(now, &self.known, services, health)
@@ -185,6 +186,7 @@ impl Verdicts {
 
     /// Tells the core which backends have begun to fail, and in which services a backend's health is undecided.
     pub fn share_undecided(&self, now: Instant, core: &mut Control) {
+        // A backend that has just died holds no connections, so least connections would prefer it until it is unhealthy.
         let mut failing = HashSet::new();
         for service in
             self.known.services.served.iter().filter(|service| service.balance == Balance::LeastConnections)
@@ -219,7 +221,7 @@ impl Verdicts {
             // A backend that was replaced must be drained before it returns to use.
             self.drains.watch(context, &self.known);
         }
-        self.review(context);
+        self.act_on_votes(context);
     }
 
     /// Replaces the health of the servers that other members check.
@@ -275,14 +277,14 @@ impl Verdicts {
             self.outputs.push_back(Output::Reselect);
         }
         self.known.peers = peers;
-        self.review(context);
+        self.act_on_votes(context);
     }
 
     /// Handles a new connection to `peer`.
     pub fn handle_connected(&mut self, context: &mut Context<'_>, peer: MemberId) {
         self.known.connected.insert(peer);
         self.votes.handle_connected(context.now, peer);
-        self.review(context);
+        self.act_on_votes(context);
     }
 
     /// Handles the loss of the connection to `peer`.
@@ -303,7 +305,7 @@ impl Verdicts {
     /// Sends the queries that [`Self::votes`] has made due. Call it afterwards.
     pub fn handle_votes_sent(&mut self, context: &mut Context<'_>) {
         if self.votes.has_due_query() {
-            self.review(context);
+            self.act_on_votes(context);
         }
     }
 
@@ -315,7 +317,7 @@ impl Verdicts {
         reply: Result<Vec<Vote>, NoReply>,
     ) {
         self.votes.handle_reply(peer, reply);
-        self.review(context);
+        self.act_on_votes(context);
     }
 
     /// Handles a peer's [`Output::WithdrawVotes`].
@@ -326,7 +328,7 @@ impl Verdicts {
         backends: &[ServiceBackend],
     ) {
         self.votes.handle_withdrawal(context.now, peer, backends);
-        self.review(context);
+        self.act_on_votes(context);
     }
 
     /// Handles the reply to [`Output::AskResults`], which is empty if the peer sent none.
@@ -356,6 +358,7 @@ impl Verdicts {
     /// Handles the member's latest judgement of its own fitness.
     pub fn handle_fitness(&mut self, context: &mut Context<'_>, fitness: &Judgement) {
         self.known.isolation = fitness.isolation;
+        // A member distrusts its checks while it is cut off, and renews them when it returns.
         let was_cut_off = self.known.doubt == Doubt::CutOff;
         self.set_doubt(self.known.doubt.next(context.now, fitness.isolation == Isolation::CutOff));
         let is_cut_off = self.known.doubt == Doubt::CutOff;
@@ -369,7 +372,7 @@ impl Verdicts {
         for service in fitness.awaited_checks() {
             self.check_now(service, |_| true);
         }
-        self.review(context);
+        self.act_on_votes(context);
     }
 
     /// Handles the end of a time in which the member did not run.
@@ -384,6 +387,8 @@ impl Verdicts {
     pub fn handle_timeout(&mut self, context: &mut Context<'_>, paths: Paths) {
         let now = context.now;
         self.known.set_paths(now, paths);
+        // No check result announces these changes: a server has failed for so long that it loses its connections, a
+        // change that could wait is due, or a backend that was about to change its health has kept it.
         let has_new_abandoned = self.writers.find_abandoned(now, &self.known);
         let has_deferred_changes = self.selector.take_deferred();
         if has_new_abandoned || has_deferred_changes || self.known.health.has_settled(&self.known.checks) {
@@ -391,15 +396,17 @@ impl Verdicts {
         }
         self.drains.watch(context, &self.known);
 
+        // New flows avoid a silent site until its backends have passed a check, which is therefore run at once.
         let has_new_unconfirmed = self.selector.find_unconfirmed(now, &self.known);
         self.outputs.extend(self.selector.checks_of_unconfirmed(&self.known).map(Output::CheckNow));
         if has_new_unconfirmed {
             self.outputs.push_back(Output::Reselect);
         }
+        // The servers on a failed member lose their flows once its whole machine is silent.
         if self.resets.find_dead_machines(&self.known) {
             self.outputs.push_back(Output::Reselect);
         }
-        self.review(context);
+        self.act_on_votes(context);
     }
 
     // Outputs.
@@ -420,7 +427,7 @@ impl Verdicts {
     }
 
     /// Acts on the latest results and votes, and asks for a new selection if an agreement on a reset has begun or ended.
-    fn review(&mut self, context: &mut Context<'_>) {
+    fn act_on_votes(&mut self, context: &mut Context<'_>) {
         if self.count_votes(context) {
             self.outputs.extend([Output::EndEvictions(self.failed_backends(context)), Output::Reselect]);
         }
@@ -536,7 +543,7 @@ impl Verdicts {
         self.forget_writers(context.now);
         self.outputs.push_back(Output::RestartChecks);
         context.overrides.share();
-        self.review(context);
+        self.act_on_votes(context);
     }
 
     /// Uses no service's writer until the members have agreed on it again.

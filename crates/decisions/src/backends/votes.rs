@@ -124,7 +124,9 @@ impl Votes {
             let since = claimed_at.max(voter.since);
             match voter.votes.get(backend) {
                 Some((vote, _)) if *vote == claim.objection() => return Tally::Objection(peer),
+                // Consent counts only if it is newer than the claim, and the peer still answers.
                 Some((_, asked_at)) if *asked_at >= since && voter.unanswered_at.is_none() => {}
+                // A pending vote outweighs another peer's long silence.
                 _ if !voter.has_long_been_silent(now, since) => tally = Tally::Pending,
                 _ if tally == Tally::Unanimous => tally = Tally::SomeSilent,
                 _ => {}
@@ -213,13 +215,14 @@ impl Votes {
         };
         voter.unanswered_at = None;
         for (index, backend) in asked.into_iter().enumerate() {
+            // A claim that was opened after the query needs a newer vote.
             let is_open = self.claims.get(&backend).is_some_and(|(_, claimed_at)| *claimed_at <= asked_at);
             // A withdrawal may have overtaken this reply.
             let is_newest = voter.votes.get(&backend).is_none_or(|(_, at)| *at < asked_at);
             if is_open && is_newest {
-                voter
-                    .votes
-                    .insert(backend, (votes.get(index).copied().unwrap_or(Vote::NotUnhealthy), asked_at));
+                // A reply that lacks a vote is no consent.
+                let vote = votes.get(index).copied().unwrap_or(Vote::NotUnhealthy);
+                voter.votes.insert(backend, (vote, asked_at));
             }
         }
     }
@@ -291,6 +294,7 @@ impl Voter {
         let has_confirmed =
             self.votes.get(backend).is_some_and(|(vote, at)| *vote != claim.objection() && *at >= since);
         if self.asked_at.is_some_and(|at| at < since) {
+            // The last query is older than the claim or the connection, so its reply does not count.
             Duration::ZERO
         } else if !has_confirmed && (is_urgent || now < since + PATIENCE) {
             FAST_INTERVAL

@@ -128,6 +128,7 @@ impl Writers {
             let servers = service.backends.iter().filter(|backend| keys.contains(&backend.key()));
             servers.map(|backend| service.backend_id(backend)).collect()
         };
+        // Only the selected servers that are not in use yet need an agreement.
         let mut waiting = selected_servers(known, service, health);
         waiting.retain(|server| !writer.in_use.contains(server));
         if waiting.is_empty() {
@@ -170,6 +171,7 @@ impl Writers {
                 ..self.next_writer(known, service, health)
             };
             writer.note_wait(now);
+            // The selection was made earlier, and the agreement may have been forgotten since.
             let mut weights = service.backends.iter().zip(health.usable(service).weights);
             let lacks_agreement = |(backend, weight): (&BackendSpec, u32)| {
                 weight > 0
@@ -198,6 +200,7 @@ impl Writers {
                 }
                 let since = earlier.get(&server).copied().unwrap_or(now);
                 self.unhealthy_since.insert(server, since);
+                // A server that answers with another role cannot take writes, so its clients gain nothing by waiting.
                 let has_wrong_role = service.is_primary_only()
                     && known.own_result(service, backend).is_some_and(|check| check.has_wrong_answer());
                 if has_wrong_role || now >= since + ABANDONED_AFTER {
@@ -239,6 +242,7 @@ impl Writers {
                 self.has_given_up(known, service, server) && trusts(known, tally(server))
             };
             let is_candidate = |id: &BackendId| writer.candidates.contains(&BackendKey::of(id));
+            // A candidate takes over once it passes, all members have given up every other server, and no rival remains.
             let is_agreed = writer.waits_since.is_some()
                 && writer.has_passing_candidate(known, service)
                 && writer.others(service).all(all_gave_up)
@@ -274,11 +278,15 @@ impl Writers {
         if known.has_failed(service, server) {
             true
         } else if writer.provisional.contains(&server.key()) {
+            // A vote against the server would keep the peers from clearing its provisional drain.
             false
         } else if writer.candidates.contains(&server.key()) {
+            // This member would use the server itself, unless it has given way to a peer's better choice.
             writer.yields
         } else {
-            // A writer that has begun to pass again keeps its place, unless it has lost it already.
+            // A server that is unhealthy but has not failed its latest check is recovering. It keeps its place, unless the
+            // members have agreed on another.
+
             let keeps_place = known.is_unhealthy(service, server) && !writer.is_settled();
             let is_drained = server.effective_weight() == 0;
             is_drained || (!keeps_place && writer.has_passing_candidate(known, service))
@@ -313,7 +321,8 @@ impl Writers {
         returning
     }
 
-    /// Returns a service's writer by a `health` that follows the one in force.
+    /// Returns the state that a service's writer will have once `health` is in force. A server stays in use only while it is
+    /// usable, and another takes its place only through [`Self::decide`].
     fn next_writer(&self, known: &Knowledge, service: &ServiceSpec, health: &HealthTable) -> Writer {
         let key = service.key();
         let mut next = match self.services.get(&key) {
@@ -345,6 +354,7 @@ impl Writers {
             // The writer stays, so a change in the servers beside it needs no agreement.
             next.in_use.clone_from(&next.candidates);
         } else if !next.in_use.is_empty() && next.candidates.first().is_some_and(stays_back) {
+            // With `on_recovery = "stay"`, a server that has recovered does not challenge a substitute that works.
             next.candidates.clone_from(&next.in_use);
         }
         next
@@ -456,6 +466,7 @@ fn trusts(known: &Knowledge, tally: Tally) -> bool {
         // A starting member may not know its peers yet, and a vote without voters would count as unanimous.
         tally == Tally::Unanimous && view.members.iter().any(|peer| view.has_joined(peer.id))
     } else if known.may_be_cut_off() {
+        // The silent and the lost members may be serving from another server.
         tally == Tally::Unanimous && known.peers.lost.is_empty()
     } else {
         tally.is_agreed()

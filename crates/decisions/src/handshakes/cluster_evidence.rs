@@ -236,6 +236,7 @@ impl Findings {
             Extent::Through(member) => ("clients", format!(" through member {} only", named(member))),
             Extent::Share => ("some clients", String::new()),
         };
+        // Without a backend to name, only failures that clients notice are worth reporting.
         let Diagnosis::Backends(failing) = diagnosis else {
             if effect != Effect::HiddenByRetries {
                 let detail = format!(

@@ -64,6 +64,7 @@ pub fn judge(evidence: &[(BackendKey, Evidence)], has_affinity: bool) -> Option<
             backends.values().copied().filter(is_included).fold(Span::default(), Span::plus)
         };
         service_fails |= sum(|_| true).fails();
+        // A backend is to blame only if others work at the same time.
         let siblings = sum(|span| span.tally.completed > 0 && !span.fails()).tally;
         let siblings_work = siblings.completed >= FEW && prevails(siblings.completed, siblings.credible());
         let siblings_are_clean =
@@ -72,7 +73,8 @@ pub fn judge(evidence: &[(BackendKey, Evidence)], has_affinity: bool) -> Option<
             if has_affinity {
                 siblings_work && span.retries_fail()
             } else {
-                siblings_work && span.fails() || siblings_are_clean && span.all_fail()
+                // Lone SYNs count too if the siblings have few, because a scan or a flood would reach all backends.
+                (siblings_work && span.fails()) || (siblings_are_clean && span.all_fail())
             }
         };
         failing.extend(backends.iter().filter(|(_, span)| fails(span)).map(|(backend, _)| *backend));
@@ -91,6 +93,7 @@ pub fn judge_share(evidence: &[(BackendKey, Evidence)], has_affinity: bool) -> O
         let backends = by_backend(evidence, span);
         let all = backends.values().copied().fold(Span::default(), Span::plus);
         let Tally { completed, retried, abandoned, .. } = all.tally;
+        // Retransmissions are real clients', unless a flood of lone SYNs outnumbers them.
         let retries_fail =
             retried >= MANY && retried >= abandoned && is_share(retried, completed) && all.keeps_failing();
         let stands_out = |own: &Span| {
@@ -102,8 +105,10 @@ pub fn judge_share(evidence: &[(BackendKey, Evidence)], has_affinity: bool) -> O
             let expected = own_failures.saturating_mul(handshakes(all.tally) - handshakes(own.tally))
                 / handshakes(own.tally).max(1);
             if retries_fail {
+                // The service is known to fail clients, so a backend need only fail clearly more than its siblings.
                 own_failures >= FEW && expected >= FEW && prevails(expected, of_siblings)
             } else {
+                // Otherwise the difference must be too large for chance. With affinity, one client could cause it.
                 !has_affinity
                     && own_failures.min(expected) >= 2 * MANY
                     && expected >= of_siblings.saturating_mul(MANY)
@@ -145,10 +150,12 @@ impl Evidence {
         (tally.completed, tally.failures())
     }
 
+    /// Returns true if the failures at this member are worth asking the peers about.
     pub(super) fn is_suspect(&self) -> bool {
         self.0.iter().any(|Span { tally, .. }| {
-            tally.failures() > 0 && prevails(tally.failures(), tally.completed)
-                || tally.credible() > 0 && is_share(tally.credible(), tally.completed)
+            let most_fail = tally.failures() > 0 && prevails(tally.failures(), tally.completed);
+            let share_fails = tally.credible() > 0 && is_share(tally.credible(), tally.completed);
+            most_fail || share_fails
         })
     }
 }
@@ -183,7 +190,7 @@ impl Span {
         let Tally { completed, retried, abandoned, .. } = self.tally;
         retried >= FEW
             && lasts(self.credible_at)
-            && (completed == 0 || prevails(retried, completed) && retried >= abandoned)
+            && (completed == 0 || (prevails(retried, completed) && retried >= abandoned))
     }
 
     /// Whether nothing completes, and most lone SYNs come from clients that try again.

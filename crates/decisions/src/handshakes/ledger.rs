@@ -118,8 +118,10 @@ impl Ledger {
             while account.recent.pop_front_if(|(second, _)| *second + MINUTE <= now).is_some() {}
             let is_in_use = is_in_use(backend);
             if is_in_use != Some(true) {
+                // A backend that returns to use must not be judged by its earlier failures.
                 account.evidence_from = now + 1;
             }
+            // A removed backend stays for as long as it counts towards the last minute.
             is_in_use.is_some() || !account.recent.is_empty()
         });
     }

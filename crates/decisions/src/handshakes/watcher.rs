@@ -137,6 +137,7 @@ impl Watcher {
         }
     }
 
+    /// Records that a client has given up after one SYN, and tells whether it has done so before.
     fn abandon(&mut self, now: Instant, key: &FlowKey) -> Failure {
         if self.abandoned.len() >= MAX_TRACKED {
             self.abandoned.clear();

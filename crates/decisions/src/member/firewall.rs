@@ -130,6 +130,7 @@ impl FirewallTests {
                 tested: None,
                 is_addition: open_vips.contains(&key.address),
             });
+            // A real client has passed, which ends the tests for good.
             if matches!(service.stage, Stage::Admitting(_)) {
                 continue;
             }
@@ -139,6 +140,7 @@ impl FirewallTests {
                 service.stage = Stage::Admitting(client);
                 continue;
             }
+            // An open service is tested again only if the firewall has refused more clients since its last test.
             let has_news =
                 service.stage != Stage::Open || refused > service.tested.map_or(0, |(_, before)| before);
             if has_news && service.tested.is_none_or(|(at, _)| now >= at + TEST_EVERY) {
@@ -152,6 +154,7 @@ impl FirewallTests {
     /// Takes the result of a test that [`Self::update`] has asked for, with one of the clients that were refused.
     pub fn handle_outcome(&mut self, key: ServiceKey, outcome: FirewallResult, refused: Option<IpAddr>) {
         let Some(Service { stage, .. }) = self.services.get_mut(&key) else { return };
+        // A port that has never been open is a handicap: the member leaves its VIP to a peer.
         let is_handicap = matches!(stage, Stage::Untested | Stage::Closed { is_handicap: true, .. });
         let is_closed = match outcome {
             FirewallResult::Admitted => false,
@@ -190,6 +193,7 @@ impl FirewallTests {
     }
 }
 
+/// Returns the problem of a service for which the firewall is closed.
 fn condition_of(spec: &ServiceSpec, state: &Service, setup: HostSetup) -> Option<Condition> {
     let Stage::Closed { is_handicap, outcome, example } = state.stage else { return None };
     let service = &spec.name;
@@ -198,7 +202,9 @@ fn condition_of(spec: &ServiceSpec, state: &Service, setup: HostSetup) -> Option
         "open {} for the clients, or add the service to forwarder.bypass_firewall",
         spec.firewall_port()
     );
-    if state.refused >= if outcome == FirewallResult::RefusedKnown { 1 } else { MORE_THAN_A_SCAN } {
+    // Refused packets are real clients' if the cluster has served such clients, or if a scan would send fewer.
+    let shows_clients = if outcome == FirewallResult::RefusedKnown { 1 } else { MORE_THAN_A_SCAN };
+    if state.refused >= shows_clients {
         let detail = match setup {
             HostSetup::Complete => {
                 format!(
@@ -213,6 +219,7 @@ fn condition_of(spec: &ServiceSpec, state: &Service, setup: HostSetup) -> Option
         let about = (Code::FirewallRefusesClients, subject);
         return Some(condition!(about, Severity::Warning, "firewall refuses all clients", detail, %service));
     }
+    // A port that has been open was closed on purpose, and an incomplete setup has a problem of its own.
     if !is_handicap || setup == HostSetup::Incomplete {
         return None;
     }

@@ -51,6 +51,7 @@ impl ClientTraffic {
         if added == 0 {
             return;
         }
+        // The traffic has paused from the last sample with packets to the last one without.
         let pause = self.seen_at.replace(now).map_or(Duration::ZERO, |seen_at| before - seen_at);
         if self.pause.is_none_or(|(longest, at)| pause >= longest || now - at >= PAUSE_MEMORY) {
             self.pause = Some((pause, now));
@@ -104,7 +105,10 @@ impl RouterWait {
         } else if !has_successor {
             WaitEnd::NoSuccessor
         } else {
-            (now - self.stage_since >= LIMIT).then_some(WaitEnd::Limit)?
+            if now - self.stage_since < LIMIT {
+                return None;
+            }
+            WaitEnd::Limit
         };
         // Whatever ends the first stage only begins the second, which lasts for at least `MIN_SILENCE`.
         match self.stage {

@@ -25,6 +25,7 @@ pub fn suspended(
             vips.insert(*vip);
         }
     }
+    // A member that serves may only leave out less than it does now.
     match while_serving {
         None => Suspended { is_retired, vips },
         Some(current) => {

@@ -208,7 +208,8 @@ impl Condition {
 
     /// Returns true if the condition has changed enough since `logged` to be logged again.
     pub fn is_news_after(&self, logged: &Self) -> bool {
-        self.severity != logged.severity || self.detail != logged.detail && !self.has_changing_figures
+        let has_new_cause = self.detail != logged.detail && !self.has_changing_figures;
+        self.severity != logged.severity || has_new_cause
     }
 }
 

@@ -100,6 +100,7 @@ pub fn conditions(now: Instant, snapshot: StatusSnapshot<'_>) -> Vec<Condition> 
     for (vip, detail) in snapshot.unadvertised {
         found.push(condition!((Code::VipNotAdvertised, Subject::vip(vip)), Severity::Warning, "no member advertises VIP", detail, %vip));
     }
+    // A member that leaves its flows to a peer picks no backends, so its own lack of them harms no client.
     for spec in services.iter().filter(|service| !snapshot.defers && lacks_backends(health, service)) {
         let service = &spec.name;
         let detail = format!("service {service} has no backend that takes new connections");
@@ -202,6 +203,7 @@ pub fn excuse(failed: &[FailedBackend], ended: &Condition) -> Option<String> {
             (format!("backend {} of service {service}", same.label), same)
         }
         None => {
+            // A host's problem goes on only while more than a few of its backends fail.
             let mut on_host = failed.iter().filter(|one| one.backend.address == backend.address);
             (format!("host {backend}"), on_host.nth(FEW_BACKENDS)?)
         }

@@ -40,6 +40,7 @@ impl SiteState<'_> {
     /// An unready member reports every name as not serving, because it may lack some services.
     pub fn service_health(&self, name: &str, backends: BackendCondition) -> Option<ServiceHealth> {
         let reason = if self.is_ready {
+            // A common name stands for this site's service. Any other site's shows that this one lacks it.
             let named = services_named(self.services, name);
             let own = named.iter().find(|service| service.is_at(self.site));
             self.obstacle(own.or(named.first())?, backends)

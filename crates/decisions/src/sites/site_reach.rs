@@ -174,6 +174,7 @@ impl SiteReach<'_> {
             let reported = reports.values().flatten().filter(|site| site.name == name);
             lost = reported.map(|site| site.lost).max().unwrap_or_default();
         }
+        // Liveness alone proves no direct path, because third members relay gossip's probes.
         let is_reached = is_own || round_trip.is_some() || all().any(|member| member.answers_echoes);
         SiteStatus {
             name: name.to_owned(),

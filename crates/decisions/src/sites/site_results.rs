@@ -103,7 +103,8 @@ pub fn rebalance(replies: Replies) -> Result<Done, Refusal> {
 pub fn mark_unknown_health(status: &mut ServiceStatus, service: &ServiceSpec, site: &str) {
     for (shown, backend) in status.backends.iter_mut().zip(&service.backends) {
         let is_elsewhere = !backend.site.is_empty() && backend.site != site;
-        shown.health_unknown = !service.is_at(site) || is_elsewhere && service.keeps_backends_to_their_site();
+        let is_for_other_site = is_elsewhere && service.keeps_backends_to_their_site();
+        shown.health_unknown = !service.is_at(site) || is_for_other_site;
     }
 }
 
@@ -150,10 +151,12 @@ pub fn hide_unknown_usage(status: &mut ServiceStatus, service: &ServiceSpec, abs
     if absent.is_empty() {
         return;
     }
+    // No site of the service has replied.
     if absent.len() == service.sites.len() {
         status.usage = None;
     }
     for backend in &mut status.backends {
+        // A backend that the service does not list is known only from a site that has replied, so its counts stay.
         let is_listed = service.backends.iter().any(|one| one.key() == backend.key());
         if is_listed && backend.site.as_deref().is_none_or(|site| absent.contains(site)) {
             backend.usage = None;

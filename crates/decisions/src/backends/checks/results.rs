@@ -235,7 +235,7 @@ impl BackendCheck {
         })
     }
 
-    /// Records a check. Returns the change of health, if any.
+    /// Records a check. Returns the change of health or of the latest result, if any.
     fn record(&mut self, checked: &Checked, thresholds: Thresholds) -> Option<HealthChange> {
         let Checked { began, ended, .. } = *checked;
         let latest_before = self.latest();
@@ -268,6 +268,7 @@ impl BackendCheck {
             self.last_reply_at = Some(began);
         }
         let Some(change) = self.advance(event, thresholds) else {
+            // The health is unchanged, but a database's selection also depends on the latest result.
             return (self.latest() != latest_before).then(|| self.change_from(self.health()));
         };
         self.down_since = (change.after == Health::Unhealthy).then_some(checked.wall_clock);

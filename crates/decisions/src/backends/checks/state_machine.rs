@@ -105,6 +105,7 @@ impl Tracker {
     pub(crate) fn next(self, event: Event, Thresholds { rise, fall }: Thresholds) -> Self {
         use Event::{Assumed, CheckChanged, Doubted, Passed, Rejected, TimedOut};
         use Health::{Healthy, Starting, Unhealthy, Unknown};
+        // Extends the streak, and changes to the state `then` once it has the `needed` length.
         let count = |needed, then| match self.streak.saturating_add(1) {
             streak if streak < needed => Self { streak, ..self },
             _ => Self::new(then),

@@ -97,6 +97,7 @@ impl ManualRecovery {
                 }
                 let earlier = self.failed.get(&(key, backend.key()));
                 let is_replaced = replaced.contains(&index);
+                // A replica that has never passed its check must not be drained, so that it can still be promoted.
                 let was_usable =
                     earlier.is_some() || is_replaced || before.get(key, id).is_some_and(Health::is_usable);
                 // Once any member has set the drain, a later `undrain` must be the last word.
@@ -169,19 +170,23 @@ impl ManualRecovery {
         let Some(&first) = selected.first().filter(|_| service.on_members.is_none()) else {
             return Vec::new();
         };
+        // A selected backend that is in use already takes nobody's place.
         if selected.iter().any(|index| self.is_in_use(key, &backends[*index])) {
             return Vec::new();
         }
-        // Such a backend would displace the spare when it returns, even if this member has never seen it work.
+        // The only regular backend, or an earlier spare, would displace the selected spare when it returns. It therefore
+        // counts even if this member has never seen it work.
         let has_one_regular = backends.iter().filter(|backend| !backend.spare).count() == 1;
-        let comes_first = |index: usize| match backends[index].spare {
-            false => has_one_regular,
-            true => service.spares == Spares::First && index < first && !service.is_primary_only(),
+        let has_ordered_spares = service.spares == Spares::First && !service.is_primary_only();
+        let outranks_spare = |index: usize| {
+            let comes_first =
+                if backends[index].spare { has_ordered_spares && index < first } else { has_one_regular };
+            backends[first].spare && comes_first
         };
         let is_replaced = |index: &usize| {
             let backend = &backends[*index];
             is_out_of_order(service, backend, health)
-                && (self.is_in_use(key, backend) || backends[first].spare && comes_first(*index))
+                && (self.is_in_use(key, backend) || outranks_spare(*index))
         };
         (0..backends.len()).filter(is_replaced).collect()
     }
@@ -198,6 +203,7 @@ pub(crate) fn siblings(service: &ServiceSpec, failed: usize, checks: &Checks) ->
     }
     let result = |backend: &BackendSpec| checks.own_result(service.key(), service.backend_id(backend));
     let backend = &service.backends[failed];
+    // Without a check of its own, this member cannot compare the backend with the others.
     if result(backend).is_none() {
         return Siblings::NotYet;
     }
@@ -228,6 +234,7 @@ pub(super) fn has_outlived(
         return false;
     };
     let has_passed_since = sibling.last_success_at.is_some_and(|began| began > failing_since);
+    // The sibling has begun to pass only after the backend's last success, so one fault may have hit both.
     let has_failed_too = own.last_success_at.is_none_or(|began| began < passing_since);
     // After a common fault, the backend gets time to return too. A role check shows that it was replaced.
     let grace = settings.interval * (settings.rise + settings.fall);

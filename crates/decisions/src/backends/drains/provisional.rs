@@ -89,7 +89,9 @@ impl ProvisionalDrains {
         responsive: &BTreeMap<MemberId, &str>,
         known: &BTreeSet<MemberId>,
     ) {
-        if self.sampled_at.replace(now).is_some_and(|at| now >= at + MAX_PAUSE) {
+        // After a pause, this member cannot attest that a backend has stayed healthy, so that time begins again.
+        let was_paused = self.sampled_at.replace(now).is_some_and(|at| now >= at + MAX_PAUSE);
+        if was_paused {
             let backends = self.backends.values_mut().chain(self.foreign.values_mut());
             for since in backends.filter_map(|backend| backend.healthy_since.as_mut()) {
                 *since = now;
@@ -109,6 +111,7 @@ impl ProvisionalDrains {
         let traffic = LazyCell::new(traffic);
         let mut earlier = std::mem::take(&mut self.backends);
         for service in services.iter().filter(|one| one.drains_failed_backends() || one.eject_for.is_some()) {
+            // Where several regular backends serve at once, none of them is another's substitute.
             let regular = service.backends.iter().filter(|one| !one.spare);
             let is_pool = regular.filter(|one| is_usable(service, one, health)).count() > 1;
             for (index, spec) in service.backends.iter().enumerate() {
@@ -132,6 +135,7 @@ impl ProvisionalDrains {
         let mut earlier = std::mem::take(&mut self.foreign);
         for service in foreign.filter(|service| service.drains_failed_backends()) {
             for spec in &service.backends {
+                // A backend without a port of its own is the same server only on the service's port.
                 let same_server = own.iter().filter(|one| {
                     one.protocol == service.protocol && (spec.port.is_some() || one.port == service.port)
                 });
@@ -272,6 +276,7 @@ impl ProvisionalDrains {
         // The other side had failed over already when this side's drain reached it, and has repeated its own.
         let is_repeated =
             own_drain.is_some_and(|own| drain.version.at_ms <= own.version.at_ms + MAX_REPEAT_STEP_MS);
+        // If this member gave the backend a connection while the other side had replaced it, there were two writers.
         let has_used = (is_news || is_repeated) && gap.is_some_and(|gap| backend.was_used_in(gap));
         // The other side has failed over later. Only it knows whether it used the backend until then.
         let has_failed_over_first = backend.has_failed_over && !is_repeated && gap.is_some();

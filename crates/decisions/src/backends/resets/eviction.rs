@@ -46,32 +46,48 @@ impl Evidence<'_> {
     pub(crate) fn evictable(&self, service: &ServiceSpec) -> Vec<(BackendId, Ground)> {
         // Selecting the usable backends is costly, and most services have no failed one.
         let usable = std::cell::LazyCell::new(|| self.health.usable(service));
-        let has_other_server = || service.backends.iter().any(|other| !self.is_unhealthy(service, other));
-        let has_one_server_on_members = service.on_members.is_some() && service.enforces_one_writer();
-        let ground = |(index, backend): (usize, &BackendSpec)| {
-            let is_unhealthy = self.is_unhealthy(service, backend);
-            let ends_flows = service.protocol == Protocol::Udp
-                || self.writers.is_abandoned(&(service.key(), backend.key()))
-                || has_one_server_on_members && self.has_healthy_server(service)
-                || service.health_of(backend).is_some_and(|check| check.on_failure == OnFailure::Reset);
-            let is_dead = is_unhealthy
-                && backend.member.is_some_and(|member| self.dead_machines.contains(&member))
-                && has_other_server();
-            let is_replaced = self.writers.is_replaced(service, backend.key(), self.health);
-            let ground = if is_unhealthy && (is_replaced || ends_flows && usable.may_evict[index])
-                || is_dead && (ends_flows || service.resets_on_move())
-            {
-                Ground::Failure
-            } else if is_dead {
-                Ground::Silence
-            } else if is_replaced || self.is_displaced(service, backend) {
-                Ground::Standby
-            } else {
-                return None;
-            };
-            Some((service.backend_id(backend), ground))
-        };
-        service.backends.iter().enumerate().filter_map(ground).collect()
+        let mut evictable = Vec::new();
+        for (index, backend) in service.backends.iter().enumerate() {
+            if let Some(ground) = self.ground(service, backend, || usable.may_evict[index]) {
+                evictable.push((service.backend_id(backend), ground));
+            }
+        }
+        evictable
+    }
+
+    /// Returns why a backend loses its flows, if it does. `may_evict` is false while the service might fail open to it.
+    fn ground(
+        &self,
+        service: &ServiceSpec,
+        backend: &BackendSpec,
+        may_evict: impl FnOnce() -> bool,
+    ) -> Option<Ground> {
+        // The members have agreed on another writer.
+        let is_replaced = self.writers.is_replaced(service, backend.key(), self.health);
+        if self.is_unhealthy(service, backend) {
+            let ends_flows = self.failure_ends_flows(service, backend);
+            if is_replaced || (ends_flows && may_evict()) {
+                return Some(Ground::Failure);
+            }
+            // A dead machine's connections cannot continue, so their clients should move to any server that is left.
+            let is_dead = backend.member.is_some_and(|member| self.dead_machines.contains(&member));
+            if is_dead && service.backends.iter().any(|other| !self.is_unhealthy(service, other)) {
+                let is_asked_for = ends_flows || service.resets_on_move();
+                return Some(if is_asked_for { Ground::Failure } else { Ground::Silence });
+            }
+        }
+        (is_replaced || self.is_displaced(service, backend)).then_some(Ground::Standby)
+    }
+
+    /// Returns true if the flows of an unhealthy backend end, instead of waiting for it to recover.
+    fn failure_ends_flows(&self, service: &ServiceSpec, backend: &BackendSpec) -> bool {
+        // On the members, the healthy server becomes the writer by the election, without votes.
+        let has_new_writer =
+            service.on_members.is_some() && service.enforces_one_writer() && self.has_healthy_server(service);
+        service.protocol == Protocol::Udp
+            || has_new_writer
+            || self.writers.is_abandoned(&(service.key(), backend.key()))
+            || service.health_of(backend).is_some_and(|check| check.on_failure == OnFailure::Reset)
     }
 
     fn is_unhealthy(&self, service: &ServiceSpec, backend: &BackendSpec) -> bool {
@@ -86,9 +102,11 @@ impl Evidence<'_> {
 
     /// Returns true if a regular backend or the active server is usable, and this spare or standby may not keep its flows.
     pub(crate) fn is_displaced(&self, service: &ServiceSpec, server: &BackendSpec) -> bool {
+        // Where the members vote on the writer, their agreement decides instead.
         if !service.resets_on_move() || !server.spare || self.writers.covers(service.key()) {
             return false;
         }
+        // A drain's deadline lets the connections finish, unless they would make a second writer.
         let has_deadline =
             |set: &Override| set.resets.is_some_and(|at| self.now < at) && !service.enforces_one_writer();
         // Members clear a provisional drain only while none of them votes against the backend.
@@ -97,17 +115,14 @@ impl Evidence<'_> {
                 .get(self.now, &subject)
                 .is_some_and(|set| set.is_provisional() || has_deadline(set))
         };
-        let of_member = server.member.map(|member| OverrideSubject::Member(member.0));
+        let waits = is_postponed(OverrideSubject::Backend(service.key(), server.key()))
+            || server.member.is_some_and(|member| is_postponed(OverrideSubject::Member(member.0)));
         let has_taken_over = |other: &BackendSpec| {
             !other.spare
                 && other.effective_weight() > 0
                 && self.health.is_usable(service.key(), service.backend_id(other))
         };
-        service.backends.iter().any(has_taken_over)
-            && !of_member
-                .into_iter()
-                .chain([OverrideSubject::Backend(service.key(), server.key())])
-                .any(is_postponed)
+        service.backends.iter().any(has_taken_over) && !waits
     }
 }
 

@@ -39,6 +39,7 @@ pub fn expected_failures(
             };
             failed.retain(is_in_use);
             let knows_primary = service.backends.iter().any(|backend| primaries.contains(&backend.address));
+            // A replicas' check fails on the primary. Without a service that names it, only a single failure can be that.
             if knows_primary {
                 failed.retain(|backend| primaries.contains(&backend.address));
             } else if failed.len() > 1 || !has_healthy {

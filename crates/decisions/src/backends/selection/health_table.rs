@@ -49,7 +49,8 @@ impl HealthTable {
         }
         for (service, backends) in &next.backends {
             let new = backends.values().filter(|health| **health == Health::NEW).count();
-            if new == backends.len() || new > 0 && self.is_new(*service) {
+            // A service whose backends were all new stays new until the last of them has a result.
+            if new == backends.len() || (new > 0 && self.is_new(*service)) {
                 next.new_services.insert(*service);
             }
         }
@@ -161,12 +162,15 @@ impl HealthTable {
     /// Selects the service's backends for new flows.
     pub fn usable(&self, service: &ServiceSpec) -> Usable {
         let mut usable = self.selected(service);
+        // A backend is kept only beside a withheld successor, so in the common case there is nothing to change.
         if !self.withheld.is_empty() {
             for (weight, backend) in usable.weights.iter_mut().zip(&service.backends) {
                 let id = (service.key(), service.backend_id(backend));
                 if self.withheld.contains(&id) {
+                    // It might be a second writer.
                     *weight = 0;
                 } else if self.kept.contains(&id) {
+                    // The former writer serves until the members have agreed on its successor.
                     *weight = backend.effective_weight();
                 }
             }

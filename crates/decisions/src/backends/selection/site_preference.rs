@@ -9,6 +9,7 @@ impl HealthTable {
     /// Returns the backends for new flows that enter at `site`.
     pub fn usable_at(&self, owner_site: OwnerSite, service: &ServiceSpec, site: &str) -> Vec<RankedBackend> {
         let mut usable = self.usable(service);
+        // A service that fails open tries all sites, because this site's backends may be the ones that have stopped.
         if prefers_site(owner_site, service) && !usable.fallback.fail_open {
             match self.first_weights(service, site) {
                 Some(weights) => usable.weights = weights,
@@ -51,6 +52,7 @@ impl HealthTable {
             let weights: Vec<u32> = service.backends.iter().map(weight).collect();
             weights.iter().any(|weight| *weight > 0).then_some(weights)
         };
+        // The site's healthy backends come first. Unchecked ones may stand in, unless the service would rather refuse.
         let undecided = weights_of(Health::NEW)?;
         weights_of(Health::Healthy)
             .or_else(|| (service.when_all_down() != AllDown::Refuse).then_some(undecided))

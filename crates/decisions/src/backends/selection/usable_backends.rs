@@ -61,6 +61,7 @@ pub(crate) fn usable_backends(
     which_spares: Spares,
     before: Fallback,
 ) -> Usable {
+    // A new backend has no result yet, because it was just added or the member has just started.
     let is_new = |health| matches!(health, Health::Unknown { in_use: false } | Health::Starting);
     let may_refuse = all_down == AllDown::Refuse;
     let is_unhealthy = |health| health == Health::Unhealthy;
@@ -73,8 +74,10 @@ pub(crate) fn usable_backends(
     let any = |test: fn(Health) -> bool| candidates.iter().any(|one| is_eligible(one) && test(one.health));
 
     // Choose the state whose backends get new flows: usable, else unhealthy, else new.
+    // A starting member waits for its first results instead, because its peers may know that those backends have failed.
+    let is_starting = any(|health| health == Health::Starting);
     let (is_selected, fail_open): (fn(Health) -> bool, bool) =
-        if may_refuse || any(Health::is_usable) || any(|health| health == Health::Starting) {
+        if may_refuse || is_starting || any(Health::is_usable) {
             (Health::is_usable, false)
         } else if any(is_unhealthy) && (before.fail_open || !any(is_new)) {
             (is_unhealthy, true)
@@ -96,7 +99,8 @@ pub(crate) fn usable_backends(
         }
     }
 
-    // A backend keeps its flows for as long as the service might fail open to it.
+    // A backend keeps its flows for as long as the service might fail open to it. Backends that fail together differ
+    // only by the timing of their checks, so one whose latest check contradicts its health (it wavers) proves nothing.
     let has_successor = candidates
         .iter()
         .zip(&weights)

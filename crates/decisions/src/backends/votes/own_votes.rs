@@ -50,12 +50,14 @@ impl OwnVotes {
 /// Returns this member's vote on each of the `asked` backends. It goes by the latest check, so that the peers stop resetting
 /// a backend's connections before this member gives it new ones.
 fn votes_on(known: &Knowledge, evidence: Evidence<'_>, asked: &[ServiceBackend]) -> Vec<Vote> {
+    // This member abstains on the services that only other sites check.
     let checked_here =
         known.services.served.iter().filter(|service| !known.services.foreign.contains(&service.key()));
     let services: HashMap<_, _> = checked_here.map(|service| (service.key(), service)).collect();
     let vote = |(key, address): &ServiceBackend| {
         let service = services.get(key)?;
         let backend = service.backends.iter().find(|backend| backend.key() == *address)?;
+        // A spare must give its connections back to a working regular backend, unless that one is beginning to fail.
         let is_displaced = evidence.is_displaced(service, backend) && !may_need_spares(known, service);
         let is_unwanted = known.has_failed(service, backend)
             || is_displaced

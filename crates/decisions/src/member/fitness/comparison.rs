@@ -94,6 +94,7 @@ pub(crate) fn first_passes(
             passes.entry(*key).or_insert(now);
         }
     }
+    // Only an outage that failed checks alone show can be a recovery that this member has yet to notice.
     passes.retain(|key, _| outage.failed_checks.contains_key(key) && !outage.clients.contains_key(key));
     passes
 }
@@ -161,7 +162,10 @@ pub struct Serves {
 /// Returns true if a peer's reply shows that it should have this member's flows.
 fn is_better(reply: &Result<Serves, NoReply>, outage: &Outage, query: &Query) -> bool {
     match reply {
-        Ok(theirs) => outage.blocked && !theirs.blocked || serves_more(theirs, outage, query, |_| true),
+        Ok(theirs) => {
+            let only_they_forward = outage.blocked && !theirs.blocked;
+            only_they_forward || serves_more(theirs, outage, query, |_| true)
+        }
         Err(_) => false,
     }
 }
@@ -184,7 +188,9 @@ fn serves_more(
     counts: impl Fn(&ServiceKey) -> bool,
 ) -> bool {
     let only_they_lack = |key: &ServiceKey| counts(key) && !outage.services.contains_key(key);
-    let has_ours = outage.all || !theirs.lacks_more && !theirs.lacks.iter().any(only_they_lack);
+    // A truncated list may hide a service that only the peer lacks.
+    let lacks_one_of_ours = theirs.lacks_more || theirs.lacks.iter().any(only_they_lack);
+    let has_ours = outage.all || !lacks_one_of_ours;
     // A query names a limited number of services. If this member serves nothing, any service that the peer serves is
     // proof enough.
     !theirs.blocked && has_ours && proven(theirs, outage, query).any(|key| outage.all || counts(key))

@@ -93,8 +93,10 @@ pub(crate) fn track_silence(
     // A sign of life disproves only the silences of its time, so a further silence begins a new period.
     let continued = last.filter(|last| !last.is_disproved || !silences.exceed(last.silences));
     let since = continued.map_or(now, |last| last.since);
+    let is_recent = |at: Option<Instant>| at.is_some_and(|at| at >= since);
     let has_sign_of_life = contact.hears_backends_lan
-        || contact.last_backend_reply.max(contact.last_client_packet) >= Some(since);
+        || is_recent(contact.last_backend_reply)
+        || is_recent(contact.last_client_packet);
     // A member that was really cut off would have missed its peers by now.
     let has_kept_peers = !contact.misses_members && now >= since + PEERS_MISSED_WITHIN;
     let is_disproved = continued.is_some_and(|last| last.is_disproved) || has_sign_of_life || has_kept_peers;

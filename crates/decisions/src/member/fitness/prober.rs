@@ -143,16 +143,21 @@ impl<K: Copy + Ord> Prober<K> {
             let mut test = before.remove(&key).unwrap_or_default();
             let result = test.result;
             test.judge(now, path);
-            round.has_news |=
-                test.result != result || path.is_urgent && test.streak.losses == LOSSES_TO_DOUBT;
+            // An urgent path counts as lost sooner. See `urgent_result`.
+            let is_urgently_lost = path.is_urgent && test.streak.losses == LOSSES_TO_DOUBT;
+            round.has_news |= test.result != result || is_urgently_lost;
             if result == VipPings::Passing && test.result != result {
                 round.stopped.push(key);
             }
             self.tests.insert(key, test);
         }
+        // A dropped test takes its result with it.
         round.has_news |= before.values().any(|test| test.result != VipPings::Undecided);
-        let mut due: Vec<_> =
-            self.tests.iter_mut().filter(|(_, test)| test.path.is_urgent || test.due <= Some(now)).collect();
+        let mut due: Vec<_> = self
+            .tests
+            .iter_mut()
+            .filter(|(_, test)| test.path.is_urgent || test.due.is_none_or(|due| due <= now))
+            .collect();
         // A round has few pings. Urgent paths come first, then untested ones, then those that are about to reach their
         // result.
         due.sort_by_key(|(_, test)| {

@@ -88,6 +88,7 @@ impl RouterPath {
         // member's pings to a VIP either.
         let is_singled_out =
             site.were_answered && site.peer_is_answered && test.pings != RouterState::Answering;
+        // The states are ordered from best to worst, so `max` takes the worse.
         let state = match test.vip_pings {
             VipPings::Undecided if is_singled_out => test.discovery.max(RouterState::Unsure),
             VipPings::Lost if is_singled_out => test.discovery.max(test.pings),
@@ -109,8 +110,8 @@ impl RouterPath {
     /// A member that `has_yielded` the address waits until the router answers its own pings. Its pings of a VIP no
     /// longer test the path from the router to itself.
     pub fn gives_up_address(&self, has_yielded: bool) -> bool {
-        self.state == RouterState::Silent
-            || has_yielded && (self.state == RouterState::Unsure || self.is_singled_out)
+        let is_in_doubt = self.state == RouterState::Unsure || self.is_singled_out;
+        self.state == RouterState::Silent || (has_yielded && is_in_doubt)
     }
 
     /// Whether the router answers ARP or NDP, and also pings if it has ever answered one.
@@ -123,7 +124,8 @@ impl RouterPath {
     /// A router that has only stopped answering pings still passes them on to a VIP. A gateway address has no such
     /// test, so only ARP or NDP counts for it.
     pub fn stops_clients(&self, is_vip: bool) -> bool {
-        !self.answers_discovery || is_vip && self.pings == Some(RouterState::Silent) && !self.passes_vip
+        let drops_ip_packets = self.pings == Some(RouterState::Silent) && !self.passes_vip;
+        !self.answers_discovery || (is_vip && drops_ip_packets)
     }
 }
 

@@ -48,6 +48,7 @@ impl Contacts {
         known: &BTreeSet<MemberId>,
     ) {
         self.started_at.get_or_insert(now);
+        // A responding peer ends its site's silence. Its own absence is remembered until its overrides must have arrived.
         for (id, site) in responsive {
             let new = || Peer { site: String::new(), met_at: now, absence: None };
             let peer = self.peers.entry(*id).or_insert_with(new);
@@ -57,6 +58,7 @@ impl Contacts {
                 silence.ended_at.get_or_insert(now);
             }
         }
+        // A peer's absence grows while it is still a member or lost. A site falls silent with its last peer.
         for (id, peer) in self.peers.iter_mut().filter(|(id, _)| !responsive.contains_key(id)) {
             let absence = peer.absence.get_or_insert(Gap { since: now, last: now });
             if known.contains(id) {

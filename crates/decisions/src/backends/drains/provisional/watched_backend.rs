@@ -95,9 +95,11 @@ impl WatchedBackend {
             }
             return;
         }
+        // It has outlasted the others for longer than a common fault explains, so it was the service's only writer.
         if was_usable && matches!(self.pool, Pool::LastSince(at) if now > at + settings.detection) {
             self.pool = Pool::Alone;
         }
+        // Each substitute keeps its count from the time of the failure, so that any later connection shows.
         let known = std::mem::take(&mut self.substitutes);
         let count = |route| {
             let before = known.iter().find(|(known, _)| *known == route).copied();
@@ -107,7 +109,11 @@ impl WatchedBackend {
     }
 
     pub(super) fn set_healthy(&mut self, now: Instant, is_healthy: bool) {
-        self.healthy_since = is_healthy.then(|| self.healthy_since.unwrap_or(now));
+        if is_healthy {
+            self.healthy_since.get_or_insert(now);
+        } else {
+            self.healthy_since = None;
+        }
     }
 
     /// Follows the backend's `latest` override, its check and the counters. Returns true once a substitute's connection has made
@@ -127,6 +133,7 @@ impl WatchedBackend {
         if self.connections.is_none_or(|(_, at)| now >= at + COUNT_EVERY) {
             self.count_connections(now, traffic);
         }
+        // A substitute that got a connection may have writes that the backend lacks, so the drain must stay.
         let is_firm = self.had_provisional_drain && self.has_used_substitute(traffic);
         self.has_failed_over |= is_firm;
         if is_firm || self.is_usable {
@@ -158,6 +165,8 @@ impl WatchedBackend {
         else {
             return false;
         };
+        // The first failure may precede the noticed silence, and must follow it within one check. No check that began after
+        // the silence may have failed.
         let began_with_silence = failures.since + NOTICE_TIME >= silence.since
             && failures.since <= silence.since + settings.interval + settings.timeout;
         began_with_silence
@@ -169,15 +178,18 @@ impl WatchedBackend {
     /// failure that began after the gap is one that the members have agreed on.
     pub(super) fn was_used_in(&self, gap: Gap) -> bool {
         let has_failed_since = self.failures.is_some_and(|failures| failures.since > gap.last);
-        self.used_at > Some(gap.since) && self.last_success_at > Some(gap.since) && !has_failed_since
+        let is_after_start = |at: Option<Instant>| at.is_some_and(|at| at > gap.since);
+        is_after_start(self.used_at) && is_after_start(self.last_success_at) && !has_failed_since
     }
 
+    /// Follows the backend's run of failed checks, which ends only when it is in use again.
     fn note_check(&mut self, now: Instant, check: &BackendCheck) {
         self.last_success_at = check.last_success_at;
         let count = check.bad;
         match (&mut self.failures, check.failing_since) {
             (_, None) if self.is_usable => self.failures = None,
             (Some(failures), _) => {
+                // A further check has failed since the last sample.
                 if std::mem::replace(&mut failures.count, count) != count {
                     failures.last_after = failures.sampled_at;
                 }
@@ -190,6 +202,7 @@ impl WatchedBackend {
         }
     }
 
+    /// Notes whether the backend's drain may still become firm. An operator's later drain or undrain ends that.
     fn note_override(&mut self, latest: Option<&Override>) {
         let Some(latest) = latest else { return };
         if is_failure(latest) && latest.value == OverrideValue::Drain {
@@ -232,7 +245,7 @@ fn substitutes(service: &ServiceSpec, failed: usize, is_in_pool: bool) -> impl I
         if service.backends[failed].spare {
             other.spare && service.spares == Spares::First && *index > failed
         } else {
-            other.spare || !is_in_pool && *index != failed
+            other.spare || (!is_in_pool && *index != failed)
         }
     };
     service.backends.iter().enumerate().filter(is_substitute).map(|(_, other)| route(service, other))

@@ -18,6 +18,10 @@
 //! | wavering | A backend's latest check contradicts its health, which may be about to change. |
 //! | claim | What this member asks its peers to confirm about a backend, before it resets, drains or undrains it. |
 //! | provisional | An automatic drain was set while members were missing, and a peer may still refute it. |
+//! | firm | An automatic drain stays, because all members agreed on it, or a substitute has got a connection. |
+//! | witness | A member for which a backend kept passing its checks while the author of its drain was out of contact. |
+//! | disputed | A firm drain has a witness, so two servers may have taken writes. |
+//! | standby | With `on_recovery = "stay"`, a drained backend whose drain the members lift once no other is usable. |
 
 mod checks;
 mod doubt;

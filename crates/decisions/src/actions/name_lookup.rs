@@ -41,6 +41,8 @@ pub fn service<'a>(services: &'a [ServiceSpec], name: &str) -> Result<Vec<&'a Se
 
 /// Finds the backends that a name selects in one service, or in each site's: by their name, a NAT backend by its address and
 /// port, or all backends on an address. `service` is required only if services without a common name have such a backend.
+///
+/// The copies of one service at several sites, `NAME-SITE`, have the *common name* `NAME`, and are treated as one.
 pub fn backends<'a>(
     services: &'a [ServiceSpec],
     service: Option<&str>,

@@ -164,8 +164,9 @@ impl Drains {
         problems
     }
 
-    /// Notes the absent peers, makes drains firm, and ends the settled disputes.
+    /// Makes a provisional drain firm once a substitute has got a connection, and ends the disputes that an operator has settled.
     pub(crate) fn watch(&mut self, context: &mut Context<'_>, known: &Knowledge) {
+        // To be a witness, this member must know when each peer was out of contact. A peer that has left is not followed.
         let members = &known.peers.cluster.members;
         let responsive =
             members.iter().filter(|peer| !peer.is_unresponsive() && known.connected.contains(&peer.id));

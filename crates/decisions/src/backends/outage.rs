@@ -64,7 +64,7 @@ pub(crate) fn outage(now: Instant, known: &Knowledge) -> Outage {
     outage
 }
 
-/// See [`Verdicts::ages_of_passes`](super::Verdicts::ages_of_passes).
+/// Returns a function that tells a peer how many milliseconds ago a backend of a service last passed a check here.
 pub(crate) fn ages_of_passes(
     known: &Knowledge,
     now: Instant,
@@ -91,13 +91,14 @@ pub(crate) fn ages_of_passes(
     }
 }
 
-/// See [`Verdicts::add_backend_contact`](super::Verdicts::add_backend_contact).
+/// Adds to `contact` whether all backends on other hosts are silent, which suggests that this member is cut off. Returns their
+/// addresses.
 pub(crate) fn add_backend_contact(
     known: &Knowledge,
     contact: &mut Contact,
     own_servers: impl FnOnce() -> BTreeSet<IpAddr>,
 ) -> BTreeSet<IpAddr> {
-    // The core knows only the members of its own site.
+    // The caller counts only the members of this site. A site's only member has none to miss, and goes by the other sites'.
     contact.misses_members |= known.peers.is_alone_at_site() && known.peers.misses_reset_voter();
     // In the common case nothing is silent, and the scan is skipped.
     if contact.silences == Silences::default()

@@ -170,6 +170,7 @@ impl Resets {
             .collect()
     }
 
+    /// Returns which of a service's backends lose their flows, and which have failed or are drained.
     fn failed_backends_of(
         &self,
         now: Instant,
@@ -186,11 +187,13 @@ impl Resets {
         let mut unprobed = Vec::new();
         for &(id, ground) in evictable {
             let candidate = self.candidates.get(&(service.key(), BackendKey::of(&id)));
+            // A UDP flow only moves to another backend, so it needs no vote.
             let is_agreed =
                 service.protocol == Protocol::Udp || candidate.is_some_and(|candidate| candidate.is_agreed);
             if is_agreed && !evicted.contains(&id) {
                 evicted.push(id);
                 if ground == Ground::Silence {
+                    // The machine may only be suspended, so its idle connections are left alone.
                     unprobed.push(id);
                 }
             }

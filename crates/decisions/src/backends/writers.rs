@@ -135,7 +135,8 @@ impl Writers {
             return;
         }
         health.withhold(service.key(), ids(&waiting));
-        // A connection to the substitute of an excused server would no longer make the drain firm.
+        // The server in use serves meanwhile, unless the waiting one is returning from a provisional drain (it is excused). Its
+        // substitute would then take writes, although that drain can no longer become firm.
         if !waiting.iter().any(|server| writer.excused.contains(server)) {
             health.keep_in_use(service.key(), ids(&writer.in_use));
         }

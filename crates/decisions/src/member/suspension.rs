@@ -1,6 +1,7 @@
 //! Decides which services a member leaves out, so that its start takes no VIP from the load balancer that has replaced it.
 //!
-//! A suspension only keeps a member from starting to serve. It may be stale, or come from the other side of a partition,
+//! A *suspension* names what is left out: one VIP, or all services of a site or member that has *retired* with `leave --reset`.
+//! It only keeps a member from starting to serve. It may be stale, or come from the other side of a partition,
 //! so it never stops a member that serves, and it ends where one does.
 
 use std::collections::BTreeSet;
@@ -42,7 +43,8 @@ pub fn void(set: &[Suspension], view: &View, site: &str, digest: u64) -> Vec<Sus
     let is_void = |suspension: &Suspension| match suspension {
         Suspension::Site => serving().any(|member| member.metadata.site == site),
         Suspension::Member(_) => false,
-        // Every member of the view owns flows of every VIP, so all must have the services of one that is in use.
+        // A member with this digest serves the VIP. It shares its rows with the whole view, whatever their sites, so no
+        // member may leave that VIP out.
         Suspension::Vip(_) => serving().next().is_some(),
     };
     set.iter().copied().filter(is_void).collect()

@@ -188,7 +188,8 @@ impl ProvisionalDrains {
         self.backends.iter().filter(is_drained_by_cut).map(|(key, _)| *key).collect()
     }
 
-    /// Judges the automatic drains that a peer's overrides have added to those from `before`.
+    /// Compares the automatic drains that a peer's overrides have added to those from `before` with what this member has seen
+    /// of their backends. As a witness, it undoes a provisional drain, and disputes a firm one.
     pub(crate) fn review(
         &mut self,
         now: Instant,
@@ -208,6 +209,7 @@ impl ProvisionalDrains {
 
         let mut review = Review::default();
         let mut disputes = Vec::new();
+        // For another site's service, what this member's own services show of the same server counts.
         let own = self.backends.iter().filter(|(key, _)| !self.foreign.contains_key(key));
         for (key, backend) in own.chain(&self.foreign) {
             let Some(received) = self.received_drain(now, key, backend, before, merged) else { continue };
@@ -224,7 +226,8 @@ impl ProvisionalDrains {
         }
         self.disputes.extend(disputes);
 
-        // A site that has none of the service may be the only path to a witness.
+        // A new provisional drain that this member cannot refute is passed on. This member may be its only path to a witness,
+        // even if its own site lacks the service.
         review.needs_witness = merged.active(now).any(|(subject, set)| {
             set.is_provisional()
                 && before.latest(subject).is_none_or(|known| known.version != set.version)
@@ -248,7 +251,8 @@ impl ProvisionalDrains {
         if replaced.is_some_and(|known| known.version == drain.version) {
             return None;
         }
-        // Members have lifted the drain of a backend on standby. If its substitute works here, it is drained again.
+        // An automatic override with the file's value has lifted a standby's drain. That needs no review, because `stay.rs` drains
+        // the backend again if its substitute works here.
         if !drain.is_provisional() && is_failure(drain) && drain.value == OverrideValue::File {
             return None;
         }

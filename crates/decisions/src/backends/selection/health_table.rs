@@ -43,6 +43,7 @@ impl HealthTable {
         services: &[ServiceSpec],
         checked: impl IntoIterator<Item = (ServiceKey, BackendId, Health)>,
     ) -> Self {
+        // `usable` below reads the previous fallbacks, because a new backend neither starts nor ends one.
         let mut next = Self { fallbacks: self.fallbacks.clone(), ..Self::default() };
         for (service, backend, health) in checked {
             next.backends.entry(service).or_default().insert(backend, health);

@@ -11,6 +11,7 @@ impl HealthTable {
         let mut usable = self.usable(service);
         // A service that fails open tries all sites, because this site's backends may be the ones that have stopped.
         if prefers_site(owner_site, service) && !usable.fallback.fail_open {
+            // A new service does not wait for all checks, and begins on this site's backends alone.
             match self.first_weights(service, site) {
                 Some(weights) => usable.weights = weights,
                 None => prefer_local(site, service, usable.fallback.spares, &mut usable.weights),

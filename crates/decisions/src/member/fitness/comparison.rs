@@ -94,7 +94,8 @@ pub(crate) fn first_passes(
             passes.entry(*key).or_insert(now);
         }
     }
-    // Only an outage that failed checks alone show can be a recovery that this member has yet to notice.
+    // A recovered backend can end only an outage that rests on failed checks. It does not help a member that cannot
+    // reach the clients, so there a peer's pass counts at once.
     passes.retain(|key, _| outage.failed_checks.contains_key(key) && !outage.clients.contains_key(key));
     passes
 }

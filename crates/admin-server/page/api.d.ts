@@ -431,7 +431,7 @@ export interface Holder {
 }
 
 /** The response of `/healthz`. */
-export interface Health {
+export interface HealthResponse {
   /** True if routers may send packets here. The member forwards them, or hands them off to one that does. */
   ready: boolean;
   /** True if no connection would break if this member failed now. */
@@ -639,7 +639,7 @@ export interface Overview {
   /** The time since the responding member's daemon started. */
   uptime_ms: number;
   /** Whether the responding member is ready and safe to lose, as in `/healthz`. */
-  health: Health;
+  health: HealthResponse;
   /** The responding member's current warnings, one sentence each. */
   warnings: string[];
   /** The problems of all members, as in `/v1/problems`. */

@@ -197,8 +197,10 @@ fn schema_section(name: &str, schema: &Value, source: &str) -> String {
         }
     }
     if let Some(values) = schema["enum"].as_array() {
-        // OpenAPI has no place for the meaning of each value, so it comes from the enum of the same name.
-        section += &match items(source, &format!("pub enum {name}")) {
+        // OpenAPI has no place for the meaning of each value, so it comes from the enum, which may have another name.
+        let renamed = source.split_once(&format!("#[schema(as = {name})]\npub enum "));
+        let rust_name = renamed.and_then(|(_, rest)| rest.split(' ').next()).unwrap_or(name);
+        section += &match items(source, &format!("pub enum {rust_name}")) {
             Ok(variants) if variants.len() == values.len() => {
                 let rows =
                     values.iter().zip(variants).map(|(value, variant)| [format!("`{value}`"), variant.text]);

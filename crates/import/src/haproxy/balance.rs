@@ -237,7 +237,8 @@ fn retries(
         );
         return Ok(0);
     }
-    if count > 0 && !proxy.redispatches {
+    // Even with `option redispatch`, only HAProxy waits for a server that restarts.
+    if count > 0 {
         notes.usual(location, "retries");
     }
     Ok(values::limited(count, 0..=10, "retries", location, notes))

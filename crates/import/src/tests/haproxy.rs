@@ -968,3 +968,13 @@ fn site_names_its_services_and_keeps_its_backups_as_spares() {
     assert_eq!(service.backends.iter().map(|backend| backend.spare).collect::<Vec<_>>(), [true, false]);
     assert!(run(&text, &options("new york")).result.is_err());
 }
+
+#[test]
+fn retries_are_a_usual_difference_also_with_redispatch() {
+    for (lines, is_named) in
+        [("retries 3", true), ("retries 3\noption redispatch", true), ("retries 0", false)]
+    {
+        let notes = format!("{:?}", run(&listen(lines), &usual()).notes);
+        assert_eq!(notes.contains("retries"), is_named, "{lines}: {notes}");
+    }
+}

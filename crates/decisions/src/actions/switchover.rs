@@ -40,6 +40,25 @@ impl ActionContext<'_> {
             .or_else(|| others().find(|backend| self.is_on_standby(service, backend)))
     }
 
+    /// Returns the writers whose connections a drain of these `subjects` resets at once, because it is a switchover.
+    pub fn switched_writers(&self, subjects: &[OverrideSubject]) -> Vec<OverrideSubject> {
+        let mut writers = Vec::new();
+        for service in self.services.iter().filter(|service| service.enforces_one_writer()) {
+            let subject = |backend: &BackendSpec| OverrideSubject::Backend(service.key(), backend.key());
+            // A member's drain includes its own server.
+            let is_drained = |backend: &&BackendSpec| {
+                subjects.contains(&subject(backend))
+                    || backend.member.is_some_and(|id| subjects.contains(&OverrideSubject::Member(id.0)))
+            };
+            let drained: Vec<BackendKey> =
+                service.backends.iter().filter(is_drained).map(BackendSpec::key).collect();
+            if self.successor(service, &drained).is_some() {
+                writers.extend(self.writer(service).map(subject));
+            }
+        }
+        writers
+    }
+
     /// Iterates over the services whose writer is the server of `member`, and that have another one.
     pub(super) fn switched_with(&self, member: MemberId) -> impl Iterator<Item = &ServiceSpec> {
         self.services.iter().filter(move |service| {

@@ -38,7 +38,18 @@ fn drain_of_the_writer_is_a_switchover_that_manual_recovery_allows_only_by_name(
         ("f.", Stay, OnMove::Reset, of_host(1), "switchover"),
         ("f.", Manual, OnMove::Reset, of_host(1), "refused"),
     ] {
-        let found = match database(backends, on_recovery, on_move).actions().prepare_drain(&order, Vec::new) {
+        let cluster = database(backends, on_recovery, on_move);
+        let prepared = cluster.actions().prepare_drain(&order, Vec::new);
+        if let Ok((requests, _)) = &prepared {
+            let subjects: Vec<_> = requests.iter().map(|request| request.subject.clone()).collect();
+            let reset = if expected == "switchover" { &subjects[..] } else { &[] };
+            assert_eq!(
+                cluster.actions().switched_writers(&subjects),
+                reset,
+                "the forecast for {backends} {order:?}"
+            );
+        }
+        let found = match prepared {
             Ok((_, done)) if done.done.contains("switchover") => "switchover",
             Ok(_) => "drain",
             Err(_) => "refused",

@@ -132,10 +132,16 @@ fn applied_spare_takes_over_from_a_drained_backend() {
     );
     site.run_ok(1, &["backend", "add", "web", &spare, "--spare"]);
     assert!(site.run_ok(1, &["export"]).contains("spare = true"));
-    connect_to(&site, REGULAR);
+    let open = connect_to(&site, REGULAR);
 
+    until("the dry run counts the connections that the switchover resets", || {
+        let done: serde_json::Value =
+            serde_json::from_str(&site.run_ok(1, &["drain", &regular, "--dry-run", "--json"])).expect("JSON");
+        done["forecast"]["stay"] == 0 && done["forecast"]["broken"] == FLOWS
+    });
     assert!(site.run_ok(1, &["drain", &regular, "--json"]).contains("new connections go to its spares"));
     until_spares_are_used(&site, true);
+    until("the connections are reset", || answers(&open) == [None; FLOWS]);
     connect_to(&site, SPARE);
     let refusal = site.phalanx(1, &["drain", &spare]);
     assert!(String::from_utf8_lossy(&refusal.stderr).contains("last usable backend"), "{refusal:?}");

@@ -18,6 +18,8 @@ use crate::daemon::operator_request::Reply;
 pub(in crate::daemon) struct Rehearsal {
     /// The backends, the member or the site that would take no new connections.
     pub(in crate::daemon) subjects: Vec<OverrideSubject>,
+    /// The writers whose connections would be reset at once, because the action is a switchover.
+    pub(in crate::daemon) switched: Vec<OverrideSubject>,
     /// A deadline would end the backends' remaining connections.
     pub(in crate::daemon) has_deadline: bool,
     /// The member would exit.
@@ -36,7 +38,7 @@ impl Rehearsal {
 /// Describes the effect of an action, by a current count of the connections.
 async fn forecast(counter: Arc<Counter>, rehearsal: Rehearsal) -> Done {
     let handle = &counter.member;
-    let Rehearsal { subjects, has_deadline, exits, mut warnings } = rehearsal;
+    let Rehearsal { subjects, switched, has_deadline, exits, mut warnings } = rehearsal;
     let totals = counter.exact_totals().await;
     warnings.extend(totals.iter().flat_map(|totals| totals.coverage(std::time::Instant::now()).warnings));
     let status = handle.shared.status.load_full();
@@ -53,10 +55,12 @@ async fn forecast(counter: Arc<Counter>, rehearsal: Rehearsal) -> Done {
             totals.member(MemberId(*id)).map_or(0, |(_, usage)| usage.active)
         }
     };
-    let count = subjects.iter().map(active).sum();
+    let count: u64 = subjects.iter().map(active).sum();
+    let reset: u64 = switched.iter().map(active).sum();
     let connections = |count: u64| counted(count as usize, "connection", "connections");
-    let (forecast, text) = if let [OverrideSubject::Member(id)] = subjects[..] {
-        let forecast = forecast_for_member(handle, MemberId(id), count, exits);
+    let (forecast, mut text) = if let [OverrideSubject::Member(id)] = subjects[..] {
+        let mut forecast = forecast_for_member(handle, MemberId(id), count, exits);
+        forecast.broken += reset;
         let Forecast { stay, moved, broken, vips } = &forecast;
         let vips = match &vips[..] {
             [] => None,
@@ -86,7 +90,7 @@ async fn forecast(counter: Arc<Counter>, rehearsal: Rehearsal) -> Done {
                     drain_exception(
                         status.services.iter().filter(|service| service.server_of(MemberId(id)).is_some())
                     ),
-                    connections(count)
+                    connections(count.saturating_sub(reset))
                 )
             }),
         ];
@@ -117,10 +121,13 @@ async fn forecast(counter: Arc<Counter>, rehearsal: Rehearsal) -> Done {
             [one] => status.overrides.describe(one),
             all => format!("{} backends", all.len()),
         };
+        let stay = count.saturating_sub(reset);
         let (broken, then) = if has_deadline {
-            (count, "those still open at the deadline would break")
+            (count, "those still open at the deadline would break".to_owned())
+        } else if reset > 0 {
+            (reset, format!("{reset} would break"))
         } else {
-            (0, "none would break")
+            (0, "none would break".to_owned())
         };
         let except = drain_exception(status.services.iter().filter(|service| {
             subjects
@@ -129,10 +136,13 @@ async fn forecast(counter: Arc<Counter>, rehearsal: Rehearsal) -> Done {
         }));
         let text = format!(
             "{backends} would get no new connections{except}; {} would stay; {then}",
-            connections(count)
+            connections(stay)
         );
-        (Forecast { stay: count, broken, ..Forecast::default() }, text)
+        (Forecast { stay, broken, ..Forecast::default() }, text)
     };
+    if !switched.is_empty() {
+        text += &format!("; this is a switchover, which resets {} at once", connections(reset));
+    }
     Done {
         done: format!("dry run, nothing was changed: {text}"),
         warnings,

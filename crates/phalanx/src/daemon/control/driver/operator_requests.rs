@@ -72,8 +72,15 @@ impl ControlDriver {
                 return match self.order_leave(&order) {
                     Ok(done) if order.dry_run => {
                         let subjects = vec![OverrideSubject::Member(self.state.file().member.id.0)];
-                        Rehearsal { subjects, has_deadline: false, exits: true, warnings: done.warnings }
-                            .answer(&self.queries, reply);
+                        let switched = self.actions().switched_writers(&subjects);
+                        Rehearsal {
+                            subjects,
+                            switched,
+                            has_deadline: false,
+                            exits: true,
+                            warnings: done.warnings,
+                        }
+                        .answer(&self.queries, reply);
                     }
                     Ok(_) if order.wait => self.leave.add_waiter(reply),
                     result => drop(reply.send(result)),
@@ -81,9 +88,10 @@ impl ControlDriver {
             }
             OperatorAction::Drain(order) => match actions.prepare_drain(&order, vips) {
                 Ok((requests, Done { warnings, .. })) if order.dry_run => {
-                    let subjects = requests.into_iter().map(|request| request.subject).collect();
+                    let subjects: Vec<_> = requests.into_iter().map(|request| request.subject).collect();
+                    let switched = actions.switched_writers(&subjects);
                     let has_deadline = order.deadline_ms.is_some();
-                    return Rehearsal { subjects, has_deadline, exits: false, warnings }
+                    return Rehearsal { subjects, switched, has_deadline, exits: false, warnings }
                         .answer(&self.queries, reply);
                 }
                 prepared => prepared,

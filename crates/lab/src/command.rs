@@ -127,6 +127,9 @@ pub struct LabArgs {
     /// --server-mss is given.
     #[arg(long)]
     filter_icmp: bool,
+    /// Give every member a stateful input firewall that drops what the lab does not need. Needs nftables.
+    #[arg(long)]
+    member_firewall: bool,
     /// The MSS that the servers advertise, in bytes.
     #[arg(long)]
     server_mss: Option<u32>,
@@ -305,6 +308,7 @@ impl LabArgs {
             replication: !self.no_replication,
             client_offloads: !self.no_client_offloads,
             filter_icmp: self.filter_icmp,
+            member_firewall: self.member_firewall,
             server_mss: self.server_mss,
             scoring: self.scoring.clone(),
             cache: self.cache.clone(),

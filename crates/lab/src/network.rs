@@ -34,6 +34,7 @@ mod client_lan;
 mod drawn_servers;
 pub(crate) mod fabric;
 mod inter_site;
+mod member_firewall;
 mod nat_gateway;
 mod xdp_links;
 

@@ -95,6 +95,8 @@ pub struct LabOptions {
     pub client_offloads: bool,
     /// Drops ICMP errors at the client.
     pub filter_icmp: bool,
+    /// Gives every member a stateful input firewall.
+    pub member_firewall: bool,
     /// The MSS that the servers advertise, in bytes.
     pub server_mss: Option<u32>,
     /// The function that ranks the members for a flow: "rendezvous", "crc8-highest" or "crc8-lowest".
@@ -176,6 +178,7 @@ impl Default for LabOptions {
             replication: true,
             client_offloads: true,
             filter_icmp: false,
+            member_firewall: false,
             server_mss: None,
             scoring: "rendezvous".to_owned(),
             cache: member::CACHE.to_owned(),

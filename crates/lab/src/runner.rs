@@ -183,6 +183,9 @@ impl Lab {
                 world.prepare_for_xdp(id)?;
             }
         }
+        if options.member_firewall {
+            world.add_member_firewalls()?;
+        }
         if options.checks_problems {
             world.add_client_lan_routes()?;
         }

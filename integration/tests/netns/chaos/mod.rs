@@ -51,6 +51,28 @@ fn chaos_with_routed_source_nat_breaks_nothing() {
 }
 
 #[test]
+fn chaos_with_source_nat_behind_firewalls_breaks_nothing() {
+    breaks_nothing(behind_firewalls());
+}
+
+fn behind_firewalls() -> LabOptions {
+    LabOptions { method: Some(Method::Snat), member_firewall: true, ..chaos(Topology::Arp) }
+}
+
+/// Negative control: the firewalls decide who is served.
+#[test]
+fn chaos_fails_if_the_firewalls_reject_some_clients() {
+    let lab = Lab::new(behind_firewalls()).expect("a lab");
+    for host in &lab.world().members {
+        nft(
+            &host.netns,
+            "insert rule inet lab input tcp dport 80 numgen inc mod 50 == 49 reject with tcp reset",
+        );
+    }
+    assert_unexplained(run_lab(lab));
+}
+
+#[test]
 fn chaos_with_both_forwarders_source_nat_and_least_connections_breaks_nothing() {
     breaks_nothing(LabOptions {
         method: Some(Method::Snat),

@@ -65,6 +65,20 @@ impl FirewallResult {
     }
 }
 
+/// What a peer says about a client that this member's firewall refuses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PeerAnswer {
+    /// The peer has found the service's port open.
+    pub is_port_open: bool,
+    /// Its firewall admits the client.
+    pub admits: bool,
+}
+
+/// Returns true if the client is banned, so that its refusal says nothing about the port.
+pub fn is_banned(answers: &[PeerAnswer]) -> bool {
+    answers.iter().any(|peer| peer.is_port_open) && answers.iter().all(|peer| !peer.admits)
+}
+
 /// Whether the host has all parts that lead a packet through its firewall.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HostSetup {
@@ -115,13 +129,7 @@ impl FirewallTests {
             self.services.extend(services.iter().map(|key| (*key, open)));
             return Vec::new();
         };
-        let is_open = |service: &Service| matches!(service.stage, Stage::Open | Stage::Admitting(_));
-        let open_vips: BTreeSet<IpAddr> = self
-            .services
-            .iter()
-            .filter(|(_, service)| is_open(service))
-            .map(|(key, _)| key.address)
-            .collect();
+        let open_vips: BTreeSet<IpAddr> = self.open_services().map(|key| key.address).collect();
         let mut due = Vec::new();
         for key in services {
             let service = self.services.entry(*key).or_insert(Service {
@@ -174,6 +182,12 @@ impl FirewallTests {
             !service.is_addition && matches!(service.stage, Stage::Closed { is_handicap: true, .. })
         };
         self.services.iter().filter(move |(_, service)| has_handicap(service)).map(|(key, _)| *key)
+    }
+
+    /// The services whose port has passed a test, or has admitted a real client.
+    pub fn open_services(&self) -> impl Iterator<Item = ServiceKey> {
+        let is_open = |service: &Service| matches!(service.stage, Stage::Open | Stage::Admitting(_));
+        self.services.iter().filter(move |(_, service)| is_open(service)).map(|(key, _)| *key)
     }
 
     /// A real client of each service for which the firewall has admitted one.
@@ -377,6 +391,21 @@ mod tests {
             assert_eq!(FirewallResult::of_known(admitted, refused), expected, "{admitted} and {refused}");
         }
         assert_eq!([0, 1].map(FirewallResult::of_made_up), [RefusedMadeUp, Admitted]);
+    }
+
+    #[test]
+    fn client_is_banned_only_if_a_peer_with_an_open_port_refuses_it_and_none_admits_it() {
+        let peer = |is_port_open, admits| PeerAnswer { is_port_open, admits };
+        for (situation, answers, expected) in [
+            ("a lone member", &[][..], false),
+            ("a ban on both members", &[peer(true, false)], true),
+            ("a port that neither member has opened", &[peer(false, false)], false),
+            ("a port that only the peer has opened", &[peer(true, true)], false),
+            ("a third member that admits the client", &[peer(true, false), peer(true, true)], false),
+            ("a third member that is starting", &[peer(true, false), peer(false, false)], true),
+        ] {
+            assert_eq!(is_banned(answers), expected, "{situation}");
+        }
     }
 
     #[test]

@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use phalanx_advertise::ClosedVips;
 use phalanx_config::ServiceSpec;
 use phalanx_decisions::member::firewall::{
-    FirewallResult, FirewallTests, HostSetup, MAX_CLIENTS, made_up_clients,
+    FirewallResult, FirewallTests, HostSetup, MAX_CLIENTS, PeerAnswer, is_banned, made_up_clients,
 };
 use phalanx_flow::key::TCP;
 use phalanx_flow::{FlowState, MemberId, Record};
@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use super::peer_rpc::{self, Limits};
 use super::peers::Peers;
+use super::queries::firewalls::Trial;
 use super::state_snapshot::{DaemonState, Status};
 
 /// The interval at which the task looks for work, and the shorter one while a starting member waits for its first test.
@@ -45,6 +46,28 @@ pub(crate) struct FirewallReport {
     closed: BTreeSet<IpAddr>,
     /// A client that it has admitted to each of some services.
     pub(super) admitted: Vec<(ServiceKey, IpAddr)>,
+    /// The services whose port it has found open.
+    open: BTreeSet<ServiceKey>,
+}
+
+/// What this host's firewall did with the clients of one service.
+struct Tested {
+    name: String,
+    service: ServiceKey,
+    /// The cluster has served these clients. Otherwise they are made up.
+    are_known: bool,
+    admitted: usize,
+    refused: BTreeSet<Probe>,
+}
+
+impl Tested {
+    fn result(&self) -> FirewallResult {
+        if self.are_known {
+            FirewallResult::of_known(self.admitted, self.refused.len())
+        } else {
+            FirewallResult::of_made_up(self.admitted)
+        }
+    }
 }
 
 pub(super) struct FirewallTester {
@@ -99,11 +122,18 @@ impl FirewallTester {
             let (firewall, forwarder) = (self.shared.firewall.clone(), Arc::clone(&self.forwarder));
             let status = self.shared.status.load_full();
             let mut clients = std::mem::take(known);
-            let run = move || (test(&firewall, &*forwarder, &status, &due, &reports, &mut clients), clients);
-            let outcomes;
-            (outcomes, *known) = tokio::task::spawn_blocking(run).await.unwrap_or_default();
-            for (service, outcome, refused) in outcomes {
-                tests.handle_outcome(service, outcome, refused);
+            let run = move || {
+                (test(&firewall, &*forwarder, &status, &due, &reports, &mut clients), clients, reports)
+            };
+            let (mut tested, clients, reports) = tokio::task::spawn_blocking(run).await.unwrap_or_default();
+            *known = clients;
+            self.leave_bans_out(&mut tested, &reports).await;
+            for one in tested {
+                tests.handle_outcome(
+                    one.service,
+                    one.result(),
+                    one.refused.first().map(|probe| probe.client),
+                );
             }
         }
         let closed: BTreeSet<IpAddr> = if self.shared.firewall.is_incomplete() {
@@ -112,13 +142,46 @@ impl FirewallTester {
             tests.handicaps().map(|service| service.address).collect()
         };
         // Published before the question, so that of two members that close at once, at least one knows of the other.
-        let report = FirewallReport { closed: closed.clone(), admitted: tests.admitted_clients().collect() };
+        let report = FirewallReport {
+            closed: closed.clone(),
+            admitted: tests.admitted_clients().collect(),
+            open: tests.open_services().collect(),
+        };
         self.shared.firewall_report.store(Arc::new(report));
         let reports = if closed.is_empty() { BTreeMap::new() } else { self.ask_peers().await };
         let closed_peers =
             |vip| reports.iter().filter(move |(_, report)| report.closed.contains(&vip)).map(|(id, _)| *id);
         let vips: ClosedVips = closed.into_iter().map(|vip| (vip, closed_peers(vip).collect())).collect();
         self.shared.advertiser.set_closed_vips(vips);
+    }
+
+    /// Takes the banned clients out of the tests that have admitted some clients, and would fail for the others.
+    async fn leave_bans_out(&self, tested: &mut [Tested], reports: &BTreeMap<MemberId, FirewallReport>) {
+        let mut doubtful: Vec<&mut Tested> =
+            tested.iter_mut().filter(|one| one.result() == FirewallResult::RefusedMany).collect();
+        let trials: Vec<Trial> = doubtful
+            .iter()
+            .flat_map(|one| one.refused.iter().map(|probe| Trial::new(&one.name, *probe)))
+            .collect();
+        if trials.is_empty() {
+            return;
+        }
+        let request = peer_rpc::FirewallAdmits(trials);
+        let replies = self.peers.ask_all(reports.keys().copied().collect(), request, PEER_LIMITS).await;
+        let replies: Vec<(MemberId, Vec<bool>)> =
+            replies.into_iter().filter_map(|(id, reply)| Some((id, reply.ok()??))).collect();
+        let mut trial = 0;
+        for Tested { service, refused, .. } in &mut doubtful {
+            refused.retain(|_| {
+                let answer = |(id, admits): &(MemberId, Vec<bool>)| {
+                    let is_port_open = reports.get(id)?.open.contains(service);
+                    Some(PeerAnswer { is_port_open, admits: *admits.get(trial)? })
+                };
+                let answers: Vec<PeerAnswer> = replies.iter().filter_map(answer).collect();
+                trial += 1;
+                !is_banned(&answers)
+            });
+        }
     }
 
     /// A member of 0.9 has no report, and admits everyone.
@@ -159,7 +222,7 @@ impl Neighbourhood {
     }
 }
 
-/// Tests the `due` services, and returns each outcome with a refused client. One that cannot be tested has no outcome.
+/// Tests the `due` services. One that cannot be tested has no result.
 fn test(
     firewall: &Firewall,
     forwarder: &dyn Forwarder,
@@ -167,12 +230,12 @@ fn test(
     due: &[ServiceKey],
     reports: &BTreeMap<MemberId, FirewallReport>,
     known: &mut KnownClients,
-) -> Vec<(ServiceKey, FirewallResult, Option<IpAddr>)> {
+) -> Vec<Tested> {
     let neighbourhood = Neighbourhood::read(status);
     let taken = &neighbourhood.taken;
     let services: Vec<&ServiceSpec> =
         status.services.iter().filter(|service| due.contains(&service.key())).collect();
-    let mut recent = recorded_clients(forwarder, &services, taken);
+    let mut recent = recorded_clients(forwarder, &services, &neighbourhood);
     for (service, client) in reports.values().flat_map(|report| &report.admitted) {
         if service.port != 0 && !taken.contains(client) {
             recent.entry(*service).or_default().insert(Probe { service: *service, client: *client });
@@ -186,10 +249,10 @@ fn test(
             neighbourhood.made_up_clients(spec).into_iter().map(|client| Probe { service, client }).collect()
         };
         let probes: BTreeSet<Probe> = known.get(&service).cloned().unwrap_or_else(made_up);
-        (!probes.is_empty()).then_some((service, probes))
+        (!probes.is_empty()).then(|| (spec.name.clone(), service, probes))
     };
-    let trials: Vec<(ServiceKey, BTreeSet<Probe>)> = services.iter().filter_map(trial).collect();
-    let probes: Vec<Probe> = trials.iter().flat_map(|(_, probes)| probes).copied().collect();
+    let trials: Vec<(String, ServiceKey, BTreeSet<Probe>)> = services.iter().filter_map(trial).collect();
+    let probes: Vec<Probe> = trials.iter().flat_map(|(.., probes)| probes).copied().collect();
     let admitted = match firewall.probe(&probes) {
         Ok(admitted) => admitted,
         // Real clients fail too.
@@ -199,24 +262,24 @@ fn test(
             return Vec::new();
         }
     };
-    let outcome = |(service, probes): (ServiceKey, BTreeSet<Probe>)| {
+    let tested = |(name, service, probes): (String, ServiceKey, BTreeSet<Probe>)| {
         let refused = &probes - &admitted;
-        let passed = probes.len() - refused.len();
-        let outcome = if known.contains_key(&service) {
-            FirewallResult::of_known(passed, refused.len())
-        } else {
-            FirewallResult::of_made_up(passed)
-        };
-        (service, outcome, refused.first().map(|probe| probe.client))
+        Tested {
+            name,
+            service,
+            are_known: known.contains_key(&service),
+            admitted: probes.len() - refused.len(),
+            refused,
+        }
     };
-    trials.into_iter().map(outcome).collect()
+    trials.into_iter().map(tested).collect()
 }
 
-/// Returns some clients of each service that has records in the flow table, except those with a `taken` address.
-fn recorded_clients(
+/// Returns some clients of each service that has records in the flow table, except those that `neighbourhood` has taken.
+pub(super) fn recorded_clients(
     forwarder: &dyn Forwarder,
     services: &[&ServiceSpec],
-    taken: &BTreeSet<IpAddr>,
+    neighbourhood: &Neighbourhood,
 ) -> KnownClients {
     let mut by_vip: BTreeMap<(IpAddr, u8), Vec<&ServiceSpec>> = BTreeMap::new();
     for service in services {
@@ -232,7 +295,7 @@ fn recorded_clients(
         let candidates = by_vip.get(&(key.destination_address(), key.protocol)).into_iter().flatten();
         let service =
             candidates.filter(|service| service.ports().contains(&port)).min_by_key(|one| one.ports().len());
-        if let Some(service) = service.filter(|_| !taken.contains(&client)) {
+        if let Some(service) = service.filter(|_| !neighbourhood.taken.contains(&client)) {
             let probes = found.entry(service.key()).or_default();
             if probes.len() < MAX_CLIENTS {
                 probes.insert(Probe { service: ServiceKey { port, ..service.key() }, client });

@@ -121,6 +121,46 @@ fn member_leaves_the_vips_to_its_peer_until_the_port_is_open() {
 }
 
 #[test]
+fn ban_of_half_of_the_clients_is_no_closed_port_unless_only_one_member_has_it() {
+    let mut site = Site::new(2);
+    let open_port = format!("th dport {PORT} accept");
+    site.ids().for_each(|id| set_rules(site.host(id), &format!("{BASICS}; {open_port}")));
+    site.start();
+    let banned = site.network.add_host(50);
+    let _connections = [&site.network.client, &banned]
+        .map(|host| FAMILIES.map(|family| host.connect((family.vip(), PORT).into(), PATIENCE).unwrap()));
+    let [v4, v6] = FAMILIES.map(|family| family.address(1, 50));
+    let ban = format!("{BASICS}; ip saddr {v4} drop; ip6 saddr {v6} drop; {open_port}");
+
+    // The peer has admitted another client first, so only the records show this one.
+    let restarted = if holders(&site)[0] == 1 { 1 } else { 2 };
+    set_rules(site.host(restarted), &ban);
+    let doctor = text(&site.phalanx(restarted, &["doctor"]).stdout);
+    assert!(doctor.contains(&format!("refuses {v4}")), "{doctor}");
+
+    // Returns the length of the member's log before its start.
+    let restart = |site: &mut Site| {
+        site.stop(restarted);
+        let earlier = site.log(restarted).len();
+        site.spawn(restarted);
+        until("the member is active", || {
+            site.ask(3 - restarted, "/v1/members")["members"][restarted as usize - 1]["state"] == "active"
+        });
+        earlier
+    };
+    restart(&mut site);
+    until("negative control: the peer admits both clients", || {
+        site.problem_codes().contains("firewall_closed")
+    });
+
+    set_rules(site.host(3 - restarted), &ban);
+    let earlier = restart(&mut site);
+    site.until_settled();
+    until("the member has its VIP back", || holders(&site)[0] == restarted);
+    assert!(!site.log(restarted)[earlier..].contains("firewall is closed"));
+}
+
+#[test]
 fn members_that_all_refuse_the_made_up_clients_serve_the_real_one() {
     let mut site = Site::new(2);
     for id in site.ids() {

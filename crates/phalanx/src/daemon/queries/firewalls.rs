@@ -14,7 +14,7 @@ use phalanx_status::named;
 use serde::{Deserialize, Serialize};
 
 use super::MemberHandle;
-use crate::daemon::firewall_tests::Neighbourhood;
+use crate::daemon::firewall_tests::{Neighbourhood, recorded_clients};
 use crate::daemon::peer_rpc::{self, Limits, Responder};
 
 /// The most probes for one command. Each may add a line to the log of every member's firewall.
@@ -27,6 +27,12 @@ pub(in crate::daemon) struct Trial {
     name: String,
     service: ServiceKey,
     client: IpAddr,
+}
+
+impl Trial {
+    pub(in crate::daemon) fn new(name: &str, Probe { service, client }: Probe) -> Self {
+        Self { name: name.to_owned(), service, client }
+    }
 }
 
 impl MemberHandle {
@@ -54,7 +60,8 @@ impl MemberHandle {
                 answers.iter().filter(|(_, one)| admits_none(one)).map(|(id, _)| *id).collect();
             (!closed.is_empty()).then(|| {
                 format!(
-                    "the firewall of {} admits none of the clients that were tried for service {}: open {} for its clients",
+                    "the firewall of {} admits none of the made-up clients that were tried for service {}: open {} for its \
+                     clients, unless it is open for their networks already",
                     name_members(&closed),
                     spec.name,
                     spec.firewall_port()
@@ -73,6 +80,7 @@ impl MemberHandle {
         let services = status.configured.outside_kubernetes();
         let mut trials = self.trials_of_admitted_clients(services).await;
         trials.extend(self.made_up_trials(services));
+        trials.extend(self.trials_of_recorded_clients().await);
         trials.truncate(MAX_PROBES);
         let answers = self.ask_firewalls(&trials).await;
         let refused =
@@ -121,6 +129,22 @@ impl MemberHandle {
         };
         let reports = reports.into_iter().filter_map(|(_, report)| report.ok());
         reports.flat_map(|report| report.admitted).filter_map(trial).collect()
+    }
+
+    /// Returns some clients whose connections this member has records of, wherever they have entered.
+    async fn trials_of_recorded_clients(&self) -> Vec<Trial> {
+        let (status, forwarder) = (self.shared.status.load_full(), Arc::clone(&self.forwarder));
+        let find = move || {
+            let services = status.configured.outside_kubernetes().iter();
+            let services: Vec<&ServiceSpec> = services.filter(|spec| spec.on_members.is_none()).collect();
+            let mut clients = recorded_clients(&*forwarder, &services, &Neighbourhood::read(&status));
+            let trials = |spec: &&ServiceSpec| {
+                let name = spec.name.clone();
+                clients.remove(&spec.key()).into_iter().flatten().map(move |probe| Trial::new(&name, probe))
+            };
+            services.iter().flat_map(trials).collect()
+        };
+        self.runtime.spawn_blocking(find).await.unwrap_or_default()
     }
 
     fn made_up_trials(&self, services: &[ServiceSpec]) -> Vec<Trial> {

@@ -3,11 +3,13 @@
 use std::net::IpAddr;
 
 use phalanx_admin::{Done, LeaveOrder, Refusal};
+use phalanx_control::overrides::{Cause, OverrideSubject, OverrideValue};
 use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
+use phalanx_forwarder::{Block, ServiceKey};
 use phalanx_membership::View;
 
-use crate::actions::ActionContext;
+use crate::actions::{ActionContext, name_lookup};
 
 /// Ends a refusal that gives other advice first, and that `force` overrides.
 const OR_FORCE_HINT: &str = ", or use --force to proceed anyway";
@@ -50,19 +52,61 @@ impl ActionContext<'_> {
         Ok(Done { done, ..Done::default() })
     }
 
-    /// Refuses to retire this member before its peers if its host has `assigned_vip` on an interface, as keepalived's master
-    /// does. A peer would take the VIP, and the router would keep sending to that peer's host after it has left too.
-    pub fn check_retirement(&self, order: &LeaveOrder, assigned_vip: Option<IpAddr>) -> Result<(), Refusal> {
-        let Some(vip) = assigned_vip else { return Ok(()) };
-        if !order.reset || order.force || !has_successor(self.view, self.local) {
-            return Ok(());
+    /// Refuses a retirement that would hand `assigned_vip` over badly, and otherwise returns its warning, if it needs one.
+    /// This host has that VIP on an interface, as keepalived's master does.
+    ///
+    /// - Before its peers, one of them would take the VIP, and the router would keep sending to that host after it has left too.
+    /// - With blocks or drains in force, the other program would admit those clients, and use those servers.
+    pub fn check_retirement(
+        &self,
+        order: &LeaveOrder,
+        assigned_vip: Option<IpAddr>,
+    ) -> Result<Option<String>, Refusal> {
+        if !order.reset {
+            return Ok(None);
         }
+        let restrictions = self.restrictions();
+        let Some(vip) = assigned_vip.filter(|_| !order.force) else {
+            return Ok(
+                restrictions.map(|all| format!("a program that serves the VIPs next will not apply {all}"))
+            );
+        };
+        if has_successor(self.view, self.local) {
+            let reason = format!(
+                "the host of {} has {vip} on an interface, so its member must be the last to leave, or the router keeps sending \
+                 to another host; nothing was changed; run this command on the other members first",
+                self.name_of(self.local)
+            );
+            return Err(Refusal::forcible(reason, OR_FORCE_HINT));
+        }
+        let Some(all) = restrictions else { return Ok(None) };
         let reason = format!(
-            "the host of {} has {vip} on an interface, so its member must be the last to leave, or the router keeps sending \
-             to another host; nothing was changed; run this command on the other members first",
-            self.name_of(self.local)
+            "the program that has {vip} on this host would not apply {all}; nothing was changed; refuse such clients in the \
+             firewalls, and disable such servers in that program"
         );
-        Err(Refusal::forcible(reason, OR_FORCE_HINT))
+        Err(Refusal::forcible(reason, ", and then use --force"))
+    }
+
+    /// Lists the blocks and the backends' drains that apply at this site, if there are any. An ejection ends by itself.
+    pub fn restrictions(&self) -> Option<String> {
+        let overrides = self.exchange.overrides();
+        // A retired member has no service in force, so only a service that is known to be elsewhere is left out.
+        let is_elsewhere = |key: ServiceKey| {
+            self.services.iter().any(|service| service.key() == key && !service.is_at(self.site))
+        };
+        let mut all = Vec::new();
+        for (subject, set) in overrides.active(self.now) {
+            let is_drain = set.value == OverrideValue::Drain && set.cause() != Some(Cause::Ejection);
+            let kind = match subject {
+                OverrideSubject::Block(Block { service, .. }) if !service.is_some_and(is_elsewhere) => {
+                    "block"
+                }
+                OverrideSubject::Backend(service, _) if is_drain && !is_elsewhere(*service) => "drain",
+                _ => continue,
+            };
+            all.push(format!("the {kind} of {}", overrides.describe(subject)));
+        }
+        (!all.is_empty()).then(|| name_lookup::list(&all))
     }
 }
 

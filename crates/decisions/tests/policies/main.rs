@@ -548,6 +548,36 @@ fn leave_that_would_break_connections_needs_force() {
 }
 
 #[test]
+fn retirement_hands_no_blocked_client_or_drained_server_to_another_program() {
+    let vip = Some(IpAddr::from([192, 0, 2, 1]));
+    for (backends, is_blocked, site, force, assigned_vip, expected) in [
+        ("...", false, "here", false, vip, "allowed"),
+        ("e..", false, "here", false, vip, "allowed"),
+        ("d..", false, "here", false, vip, "refused"),
+        ("f..", false, "here", false, vip, "refused"),
+        ("f..", false, "elsewhere", false, vip, "allowed"),
+        ("...", true, "elsewhere", false, vip, "refused"),
+        ("...", true, "here", true, vip, "warned"),
+        ("d..", false, "here", false, None, "warned"),
+    ] {
+        let mut cluster = Cluster::with(backends, ".", |service| service.sites = vec![site.to_owned()]);
+        if is_blocked {
+            let block = BlockOrder { prefix: "198.51.100.7".to_owned(), ..BlockOrder::default() };
+            let (requests, _) = cluster.actions().prepare_block(&block).unwrap();
+            cluster.exchange.set(cluster.now, 2, LOCAL, requests);
+        }
+        let order = LeaveOrder { reset: true, force, ..LeaveOrder::default() };
+        let actions = ActionContext { site: "here", ..cluster.actions() };
+        let found = match actions.check_retirement(&order, assigned_vip) {
+            Ok(None) => "allowed",
+            Ok(Some(_)) => "warned",
+            Err(_) => "refused",
+        };
+        assert_eq!(found, expected, "{backends} {is_blocked} {site} {force} {assigned_vip:?}");
+    }
+}
+
+#[test]
 fn member_that_cannot_serve_gossips_no_weight_even_while_its_site_withdraws() {
     let plain = WeightInputs { wanted: 50, gossiped: 100, ..WeightInputs::default() };
     let withdrawing = WeightInputs { is_withdrawing: true, ..plain };

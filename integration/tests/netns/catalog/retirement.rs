@@ -56,6 +56,31 @@ fn retired_members_serve_nobody_until_an_apply() {
 }
 
 #[test]
+fn retirement_beside_another_program_and_the_return_name_the_blocks_and_drains() {
+    let mut site = with_catalog(Site::builder(1));
+    site.run_ok(1, &["block", "203.0.113.9"]);
+    site.run_ok(1, &["drain", &site.backend_address(1)]);
+    let drain = format!("the drain of backend {}", site.backend_address(1));
+    let assert_names_both =
+        |said: &str| assert!(said.contains("the block of 203.0.113.9") && said.contains(&drain), "{said}");
+
+    let vip = format!("{} dev eth0", site.vip(80).ip());
+    ip(&site.host(1).netns, &format!("address add {vip}"));
+    until("the member sees the other program", || site.problem_codes().contains("vip_on_interface"));
+    assert_names_both(&site.run_refused(1, &["leave", "--reset", "--wait"]));
+    let forced = site.phalanx(1, &["leave", "--reset", "--wait", "--force"]);
+    assert!(forced.status.success(), "{forced:?}");
+    assert_names_both(&text(&forced.stderr));
+    until("the member has exited", || site.member_mut(1).poll_exit().expect("poll").is_some());
+
+    ip(&site.host(1).netns, &format!("address del {vip}"));
+    site.spawn(1);
+    assert_serves_nobody(&mut site, "member_retired");
+    assert_names_both(&site.run_ok(1, &["apply", &document(&site, &[1, 2])]));
+    assert_eq!(site.backends_in_use(), [2].into());
+}
+
+#[test]
 fn retired_member_takes_no_flows_from_a_peer_that_serves() {
     let mut site = with_catalog(Site::builder(2));
     retire(&mut site, 2);

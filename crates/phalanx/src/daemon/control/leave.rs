@@ -42,8 +42,8 @@ pub(crate) struct Leave {
     reset: Option<u64>,
     /// The VIPs that no other member could advertise when this one withdrew them.
     abandoned_vips: BTreeSet<IpAddr>,
-    /// The admin API clients that wait for the result.
-    waiters: Vec<Reply>,
+    /// The admin API clients that wait for the result, each with the warnings about its request.
+    waiters: Vec<(Reply, Vec<String>)>,
     directory: Option<Arc<StateDirectory>>,
 }
 
@@ -70,8 +70,8 @@ impl Leave {
         }
     }
 
-    pub(super) fn add_waiter(&mut self, reply: Reply) {
-        self.waiters.push(reply);
+    pub(super) fn add_waiter(&mut self, reply: Reply, warnings: Vec<String>) {
+        self.waiters.push((reply, warnings));
     }
 
     /// Begins to reset the connections of the last member.
@@ -157,9 +157,10 @@ impl Leave {
                 )
             }
         };
-        for waiter in self.waiters {
+        for (waiter, warnings) in self.waiters {
             let _ = waiter.send(Ok(Done {
                 done: done.clone(),
+                warnings,
                 changed: Some(true),
                 broken: Some(broken),
                 ..Done::default()

@@ -82,7 +82,7 @@ impl ControlDriver {
                         }
                         .answer(&self.queries, reply);
                     }
-                    Ok(_) if order.wait => self.leave.add_waiter(reply),
+                    Ok(done) if order.wait => self.leave.add_waiter(reply, done.warnings),
                     result => drop(reply.send(result)),
                 };
             }
@@ -132,7 +132,7 @@ impl ControlDriver {
     }
 
     /// Collects the state against which an operator's action is validated.
-    fn actions(&self) -> ActionContext<'_> {
+    pub(super) fn actions(&self) -> ActionContext<'_> {
         let effective = self.state.effective().of_all_sites();
         ActionContext {
             local: self.state.file().member.id,
@@ -197,11 +197,12 @@ impl ControlDriver {
     /// Validates an operator's leave, and begins it unless it is a dry run or has begun already.
     fn order_leave(&mut self, order: &LeaveOrder) -> Result<Done, Refusal> {
         let is_leaving = self.leave.sequence.is_requested() || self.core.has_begun_final_reset();
-        let done =
+        let mut done =
             self.actions().check_leave(order, is_leaving, self.shared.advertiser.current().loss_risk())?;
         if !is_leaving {
             let assigned = self.shared.problems.subjects(phalanx_status::Code::VipOnInterface);
-            self.actions().check_retirement(order, assigned.iter().find_map(|subject| subject.vip))?;
+            let vip = assigned.iter().find_map(|subject| subject.vip);
+            done.warnings.extend(self.actions().check_retirement(order, vip)?);
         }
         let begins = !is_leaving && !order.dry_run;
         if begins {

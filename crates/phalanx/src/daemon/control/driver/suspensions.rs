@@ -120,8 +120,8 @@ impl ControlDriver {
         let conditions = if configuration.sources.suspended.is_retired {
             let detail = format!(
                 "this member or its site was retired by `phalanx leave --reset`, so it puts no service in force; check \
-                 the stored services with `phalanx export`, and run `phalanx apply` or `phalanx undrain --member {member}` \
-                 to serve them all again{refusal}"
+                 the stored services with `phalanx export` and their blocks and drains with `phalanx status`, and run \
+                 `phalanx apply` or `phalanx undrain --member {member}` to serve them all again{refusal}"
             );
             vec![condition!(Code::MemberRetired, Severity::Warning, "member is retired", detail)]
         } else {
@@ -184,7 +184,8 @@ impl ControlDriver {
         } else {
             "the site's retired members serve again, so all stored services"
         };
-        (!suspensions.is_empty()).then(|| format!("{resumed} are now in force"))
+        let with = self.actions().restrictions().map(|all| format!(", with {all}")).unwrap_or_default();
+        (!suspensions.is_empty()).then(|| format!("{resumed} are now in force{with}"))
     }
 
     fn suspensions_here(&self) -> Vec<Suspension> {

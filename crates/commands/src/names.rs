@@ -62,7 +62,11 @@ pub(crate) async fn backend(
     let keys: Vec<BackendKey> = named.map(phalanx_admin::BackendStatus::key).collect();
     match keys[..] {
         [] => {
-            bail!("{} is neither an address nor a backend's name: `phalanx services` lists them", shown(text))
+            let of = service.map(|name| format!(" in service {}", shown(name))).unwrap_or_default();
+            bail!(
+                "{} is neither an address nor a backend's name{of}: `phalanx services` lists them",
+                shown(text)
+            )
         }
         [first, ..] if keys.iter().all(|key| *key == first) => Ok(first),
         [first, ..] if keys.iter().all(|key| key.address == first.address) => Ok(first.address.into()),

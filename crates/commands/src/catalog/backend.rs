@@ -119,9 +119,13 @@ async fn remove(
     RemoveBackend { backend, wait, timeout, options }: &RemoveBackend,
 ) -> anyhow::Result<ExitCode> {
     let client = options.daemon.connection.for_action()?;
-    // The daemon explains what is wrong with an unknown name.
-    let address = crate::names::backend(&client, Some(&backend.service), &backend.address).await;
-    let address = address.map_or_else(|_| backend.address.clone(), |key| key.to_string());
+    let is_name = NamedBackend::parse(&backend.address).is_some();
+    let address = match crate::names::backend(&client, Some(&backend.service), &backend.address).await {
+        Ok(key) => key.to_string(),
+        Err(error) if is_name => return Err(error),
+        // The daemon explains what is wrong with a malformed address.
+        Err(_) => backend.address.clone(),
+    };
     let backend = Backend { service: backend.service.clone(), address };
     let response = options.send(&client, backend.request(Method::DELETE)).await?;
     let status = options.report(&client, &response, None)?;

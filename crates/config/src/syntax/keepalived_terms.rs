@@ -170,11 +170,16 @@ pub(crate) fn line(code: &str) -> Option<String> {
                 .to_owned(),
         );
     }
+    if ["global", "defaults", "frontend"].contains(&first) {
+        return Some(
+            "this is the syntax of HAProxy, not TOML: convert the file with `phalanx import`".to_owned(),
+        );
+    }
     let advice = field("", first);
     let advice =
         advice.or_else(|| (first == "global_defs").then(|| "see docs/reference/phalanx.toml".to_owned()))?;
     Some(format!(
-        "this is the syntax of keepalived or HAProxy, not TOML (`phalanx import` converts keepalived.conf); {advice}"
+        "this is the syntax of keepalived or HAProxy, not TOML (`phalanx import` converts their files); {advice}"
     ))
 }
 

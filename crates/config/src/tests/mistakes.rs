@@ -144,9 +144,11 @@ fn terms_of_keepalived_and_ipvs_are_translated() {
     }
     // A term is translated only for the field that has its counterpart.
     assert!(!single_error("port = 80", "port = 80\nprotocol = \"DR\"").contains("l2"));
-    for (text, words) in
-        [("virtual_server 192.0.2.1 80 {\n}", "keepalived"), ("-A -t 192.0.2.1:80", "ipvsadm")]
-    {
+    for (text, words) in [
+        ("virtual_server 192.0.2.1 80 {\n}", "keepalived"),
+        ("-A -t 192.0.2.1:80", "ipvsadm"),
+        ("global\n  maxconn 100", "phalanx import"),
+    ] {
         let errors = parse(text).unwrap_err();
         assert!(errors[0].message.contains(words), "{errors:?}");
     }

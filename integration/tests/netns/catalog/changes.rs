@@ -21,6 +21,8 @@ fn removed_backend_drains_and_a_service_with_connections_is_only_removed_by_forc
     let site = with_catalog(Site::builder(3));
     let mut old = site.open_many();
     assert_eq!(backends(&old), [1, 2].into());
+    let mistyped = site.run_refused(2, &["backend", "remove", "web", "wbe1"]);
+    assert!(mistyped.contains("nor a backend's name"), "{mistyped}");
     site.run_clean(2, &["backend", "remove", "web", &site.backend_address(1)]);
     assert_eq!(site.backends_in_use(), [2].into());
     old.iter_mut().for_each(Connection::assert_works);

@@ -186,6 +186,22 @@ fn one_member_is_active_by_priority_and_connections_stay_when_the_vip_moves() {
 }
 
 #[test]
+fn forecast_of_the_active_members_drain_counts_each_connection_once() {
+    let mut pair = Pair::new();
+    let _servers = pair.servers();
+    pair.start(&services(&format!("{ONE_ACTIVE}\n{TCP_CHECK}")));
+    pair.until_held_by(1);
+    until_served_by(&pair.network.client, &[1]);
+    let connections = open(&pair.network.client);
+    until("the switchover would reset all connections, and move none", || {
+        let done = pair.run_ok(2, &["drain", "--member", "lb1", "--dry-run", "--json"]);
+        let forecast = &serde_json::from_str::<serde_json::Value>(&done).expect("JSON")["forecast"];
+        forecast["moved"] == 0 && forecast["broken"] == connections.len()
+    });
+    assert_unbroken(&connections);
+}
+
+#[test]
 fn restarted_daemon_breaks_no_connection_of_its_server_and_does_not_preempt() {
     let mut pair = Pair::new();
     let _servers = pair.servers();

@@ -60,6 +60,8 @@ async fn forecast(counter: Arc<Counter>, rehearsal: Rehearsal) -> Done {
     let connections = |count: u64| counted(count as usize, "connection", "connections");
     let (forecast, mut text) = if let [OverrideSubject::Member(id)] = subjects[..] {
         let mut forecast = forecast_for_member(handle, MemberId(id), count, exits);
+        // The members do not count which of the writer's connections this member owns, so assume that it owns all.
+        forecast.moved = forecast.moved.saturating_sub(reset);
         forecast.broken += reset;
         let Forecast { stay, moved, broken, vips } = &forecast;
         let vips = match &vips[..] {

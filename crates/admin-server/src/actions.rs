@@ -87,7 +87,7 @@ pub(crate) async fn taken(Extension(caller): Extension<Caller>) -> Json<Actions>
     Json(caller.rights)
 }
 
-/// Drains a backend or a member. A drained backend gets no new connections, and a drained member owns none.
+/// Drains a backend, a host, a member or a site. A drained backend gets no new connections, and a drained member owns none.
 ///
 /// `phalanx drain` sends this request.
 #[utoipa::path(

@@ -233,7 +233,7 @@ impl World<'_> {
         self.check_connections();
         let processes = self.machines.iter().filter_map(|machine| machine.process.as_ref());
         let findings: Vec<FailoverProblem> =
-            processes.flat_map(|process| process.decisions.verdicts.findings(self.clock())).collect();
+            processes.flat_map(|process| process.decisions.verdicts.problems(self.clock())).collect();
         let is_blocked =
             |finding: &FailoverProblem| matches!(finding, FailoverProblem::FailoverBlocked { .. });
         self.checkers.report.has_reported_block |= findings.iter().any(is_blocked);

@@ -43,7 +43,7 @@ impl ActionContext<'_> {
     /// Returns the writers whose connections a drain of these `subjects` resets at once, because it is a switchover.
     pub fn switched_writers(&self, subjects: &[OverrideSubject]) -> Vec<OverrideSubject> {
         let mut writers = Vec::new();
-        for service in self.services.iter().filter(|service| service.enforces_one_writer()) {
+        for service in self.services {
             let subject = |backend: &BackendSpec| OverrideSubject::Backend(service.key(), backend.key());
             // A member's drain includes its own server.
             let is_drained = |backend: &&BackendSpec| {

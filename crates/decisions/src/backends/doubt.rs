@@ -69,7 +69,6 @@ impl Doubt {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backends::tests::epoch;
 
     #[test]
     fn doubt_outlasts_a_cut_or_a_long_pause_by_three_seconds() {
@@ -79,7 +78,7 @@ mod tests {
             [(".cc....", ".ddwww."), (".c.o..", ".dwdd."), ("P...", "www."), ("p.", ".."), ("o.", "..")]
         {
             let mut doubt = Doubt::None;
-            let mut now = epoch();
+            let mut now = crate::test_epoch();
             let step = |input| {
                 now += Duration::from_secs(1);
                 doubt = match input {

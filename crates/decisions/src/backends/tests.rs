@@ -24,11 +24,6 @@ mod writers;
 const LOCAL: MemberId = MemberId(1);
 const SECOND: Duration = Duration::from_secs(1);
 
-#[expect(clippy::disallowed_methods, reason = "an Instant has no other constructor")]
-pub(crate) fn epoch() -> Instant {
-    Instant::now()
-}
-
 /// Returns a check that takes no time.
 pub(crate) fn result_at(now: Instant, outcome: CheckResult) -> Checked {
     Checked {
@@ -60,7 +55,7 @@ impl Cluster {
     }
 
     fn with(backends: &str, change: impl Fn(&mut ServiceSpec)) -> Self {
-        let now = epoch();
+        let now = crate::test_epoch();
         let mut service = phalanx_testkit::config::checked().services.remove(0);
         let first = service.backends[0].clone();
         let spec = |(at, state)| BackendSpec {

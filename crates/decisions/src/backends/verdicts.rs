@@ -130,7 +130,7 @@ impl Verdicts {
     }
 
     /// Returns the critical problems at present.
-    pub fn findings(&self, now: Instant) -> Vec<FailoverProblem> {
+    pub fn problems(&self, now: Instant) -> Vec<FailoverProblem> {
         let mut problems = self.drains.blocked_failovers(now, &self.known, &self.votes, &self.writers);
         problems.extend(self.primaries.problems(now, &self.known));
         problems.extend(self.drains.disputed().map(FailoverProblem::FailoverDisputed));

@@ -2,7 +2,7 @@ use phalanx_config::{BackendSpec, Config, OnFailure};
 use phalanx_testkit::config::{checked, small};
 
 use super::*;
-use crate::backends::tests::{epoch, result_at};
+use crate::backends::tests::result_at;
 
 const IN_USE: Health = Health::Unknown { in_use: true };
 const NEW: Health = Health::Unknown { in_use: false };
@@ -28,7 +28,7 @@ fn reload(checks: &mut Checks, config: &Config) -> Vec<Health> {
 fn record(checks: &Checks, outcome: CheckResult) {
     let status = Arc::clone(&checks.ordered[0]);
     Subscriber { status, thresholds: Thresholds { rise: 2, fall: 2 }, is_own_server: false }
-        .record(&result_at(epoch(), outcome));
+        .record(&result_at(crate::test_epoch(), outcome));
 }
 
 #[test]
@@ -79,8 +79,8 @@ fn server_has_answered_only_if_it_passed_or_denied_its_latest_check() {
         let status = Arc::clone(&checks.ordered[0]);
         let subscriber =
             Subscriber { status, thresholds: Thresholds { rise: 2, fall: 2 }, is_own_server: false };
-        let latest = epoch() + std::time::Duration::from_secs(1);
-        subscriber.record(&result_at(epoch(), outcomes[0]));
+        let latest = crate::test_epoch() + std::time::Duration::from_secs(1);
+        subscriber.record(&result_at(crate::test_epoch(), outcomes[0]));
         subscriber.record(&result_at(latest, outcomes[1]));
         let check = checks.statuses().remove(0);
         assert_eq!(check.answered_at(), has_answered.then_some(latest), "{outcomes:?}");

@@ -65,15 +65,15 @@ fn spare_waits_for_as_long_as_a_peer_objects() {
     let mut member = with_ordered_spares("rs");
     member.peer_vote = Some(Vote::NotUnhealthy);
     assert_eq!(member.run(".. .. x. x. x. x."), "0000ww");
-    assert_eq!(member.verdicts.findings(member.now), [], "the peer's checks may only be later");
+    assert_eq!(member.verdicts.problems(member.now), [], "the peer's checks may only be later");
     member.peer_vote = None;
     assert_eq!(member.run("x. x. x. x. x. x."), "wwwwww");
     let blocked =
         FailoverProblem::FailoverBlocked { backend: (member.service.key(), backend(0)), objector: PEER };
-    assert_eq!(member.verdicts.findings(member.now), [blocked]);
+    assert_eq!(member.verdicts.problems(member.now), [blocked]);
     member.set_members(".x");
     assert_eq!((member.in_use(), member.drains().as_str()), ('1', "p."));
-    assert_eq!(member.verdicts.findings(member.now), []);
+    assert_eq!(member.verdicts.problems(member.now), []);
 }
 
 #[test]

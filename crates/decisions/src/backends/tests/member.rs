@@ -46,7 +46,7 @@ impl Member {
         let mut verdicts = Verdicts::new(LOCAL, [10, 0, 1, 11].into());
         let plan = verdicts.reload_checks(std::slice::from_ref(&service), true);
         let mut member = Self {
-            now: epoch(),
+            now: crate::test_epoch(),
             verdicts,
             overrides: OverrideExchange::default(),
             peer_vote: Some(Vote::Unhealthy),
@@ -54,7 +54,7 @@ impl Member {
             outputs: Vec::new(),
             service,
             subscribers: plan.checks.into_iter().flat_map(|(_, subscribers)| subscribers).collect(),
-            selection: Selection::first(epoch(), &MemberServices::default()),
+            selection: Selection::first(crate::test_epoch(), &MemberServices::default()),
             failed: Vec::new(),
         };
         member.set_members("..");

@@ -49,7 +49,7 @@ fn two_primaries_are_reported_after_five_seconds_if_both_pass_or_clients_wait() 
             clients_wait: is_single,
         };
         assert_eq!(
-            member.verdicts.findings(member.now),
+            member.verdicts.problems(member.now),
             Vec::from_iter(is_reported.then_some(several)),
             "{results} {is_single}"
         );

@@ -44,7 +44,7 @@ fn is_disputed(drains: &mut ProvisionalDrains, overrides: &Overrides) -> bool {
 /// not (`?`). A `_` is a pause of this member.
 fn after(health: &str, contact: &str) -> (ProvisionalDrains, Instant) {
     let mut drains = ProvisionalDrains::default();
-    let mut now = epoch();
+    let mut now = crate::test_epoch();
     for (health, contact) in health.chars().zip(contact.chars()) {
         now += SECOND * 4;
         if health != '_' {
@@ -228,7 +228,7 @@ fn drain_may_be_cleared_if_only_the_silence_of_its_site_has_failed_the_checks() 
     ] {
         let at_b = |service: &mut ServiceSpec| "b".clone_into(&mut service.backends[0].site);
         let mut drains = ProvisionalDrains::default();
-        let mut now = epoch();
+        let mut now = crate::test_epoch();
         let mut overrides = Overrides::default();
         let mut failures = 0;
         let mut failing_since = None;

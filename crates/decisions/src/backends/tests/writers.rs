@@ -63,7 +63,7 @@ fn member_that_waits_on_an_objection_yields_and_reports_it() {
         Vote::Unhealthy,
         "a peer that restarts must not wait for this member"
     );
-    assert!(matches!(member.verdicts.findings(member.now)[..], [FailoverProblem::FailoverBlocked { .. }]));
+    assert!(matches!(member.verdicts.problems(member.now)[..], [FailoverProblem::FailoverBlocked { .. }]));
 }
 
 #[test]

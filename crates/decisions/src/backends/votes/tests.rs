@@ -1,5 +1,4 @@
 use super::*;
-use crate::backends::tests::epoch;
 
 type Reply = Result<Vec<Vote>, NoReply>;
 
@@ -44,7 +43,7 @@ fn silence() -> Reply {
 
 #[test]
 fn every_peer_that_can_be_asked_must_agree() {
-    let now = epoch();
+    let now = crate::test_epoch();
     assert_eq!(tally(&failed(now, &[PEER]), now + PATIENCE), Tally::Pending, "no peer was asked yet");
     assert_eq!(tally(&failed(now, &[]), now), Tally::Unanimous, "a member that is alone decides alone");
     for (reply, at_first, later) in [
@@ -64,7 +63,7 @@ fn every_peer_that_can_be_asked_must_agree() {
 
 #[test]
 fn objection_stands_until_its_author_withdraws_it_or_is_gone() {
-    let now = epoch();
+    let now = crate::test_epoch();
     let later = now + PATIENCE * 2;
     let silent_objector = || {
         let mut votes = failed(now, &[PEER]);
@@ -81,7 +80,7 @@ fn objection_stands_until_its_author_withdraws_it_or_is_gone() {
 
 #[test]
 fn wait_for_a_suspected_peer_counts_from_its_suspicion() {
-    let now = epoch();
+    let now = crate::test_epoch();
     let mut votes = Votes::default();
     votes.set_voters(now, &[PEER].into(), &[PEER].into());
     votes.set_claims(now + SLOW_INTERVAL, &[(backend(1), Claim::Failed)].into());
@@ -93,7 +92,7 @@ fn wait_for_a_suspected_peer_counts_from_its_suspicion() {
 
 #[test]
 fn agreement_is_per_backend_and_can_end() {
-    let now = epoch();
+    let now = crate::test_epoch();
     let mut votes = failed(now, &[PEER]);
     votes.set_claims(now, &[1, 2].map(|last| (backend(last), Claim::Failed)).into());
     assert!(ask(&mut votes, now, &[Ok(vec![Vote::Unhealthy, Vote::NotUnhealthy])]).is_agreed());
@@ -108,7 +107,7 @@ fn agreement_is_per_backend_and_can_end() {
 
 #[test]
 fn withdrawal_ends_an_agreement_at_once_and_outranks_an_earlier_reply() {
-    let now = epoch();
+    let now = crate::test_epoch();
     let mut votes = failed(now, &[PEER]);
     assert!(ask(&mut votes, now, &[vote(Vote::Unhealthy)]).is_agreed());
     let later = now + SLOW_INTERVAL;
@@ -120,7 +119,7 @@ fn withdrawal_ends_an_agreement_at_once_and_outranks_an_earlier_reply() {
 
 #[test]
 fn agreement_of_one_side_does_not_outlast_a_partition() {
-    let now = epoch();
+    let now = crate::test_epoch();
     let mut votes = failed(now, &[]);
     let healed = now + PATIENCE;
     votes.set_voters(healed, &[PEER].into(), &BTreeSet::new());
@@ -132,7 +131,7 @@ fn agreement_of_one_side_does_not_outlast_a_partition() {
 
 #[test]
 fn replies_about_an_earlier_failure_are_ignored() {
-    let now = epoch();
+    let now = crate::test_epoch();
     let mut votes = failed(now, &[PEER]);
     votes.poll_queries(now, |_, _| true);
     let later = now + SLOW_INTERVAL;
@@ -152,7 +151,7 @@ fn replies_about_an_earlier_failure_are_ignored() {
 #[test]
 fn recovery_is_contradicted_by_a_peer_that_finds_the_backend_unhealthy() {
     for (reply, is_agreed) in [(Vote::NotUnhealthy, true), (Vote::Abstain, true), (Vote::Unhealthy, false)] {
-        let now = epoch();
+        let now = crate::test_epoch();
         let mut votes = failed(now, &[PEER]);
         votes.set_claims(now, &[(backend(1), Claim::Recovered)].into());
         assert_eq!(ask(&mut votes, now, &[vote(reply)]).is_agreed(), is_agreed, "{reply:?}");

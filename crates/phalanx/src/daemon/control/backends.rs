@@ -135,7 +135,7 @@ impl Backends {
     /// Records the events that have waited to be combined, and reports the problems that the verdicts have found.
     pub(super) fn handle_timeout(&mut self, now: Instant, names: &Overrides) {
         self.report.handle_timeout(now);
-        self.report.findings(now, self.verdicts.findings(now), names);
+        self.report.findings(now, self.verdicts.problems(now), names);
     }
 
     /// Begins to report the problems of the services on the members. Only the first call has an effect.

@@ -66,7 +66,6 @@ fn retirement_beside_another_program_and_the_return_name_the_blocks_and_drains()
 
     let vip = format!("{} dev eth0", site.vip(80).ip());
     ip(&site.host(1).netns, &format!("address add {vip}"));
-    until("the member sees the other program", || site.problem_codes().contains("vip_on_interface"));
     assert_names_both(&site.run_refused(1, &["leave", "--reset", "--wait"]));
     let forced = site.phalanx(1, &["leave", "--reset", "--wait", "--force"]);
     assert!(forced.status.success(), "{forced:?}");

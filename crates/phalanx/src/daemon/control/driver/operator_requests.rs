@@ -200,8 +200,13 @@ impl ControlDriver {
         let mut done =
             self.actions().check_leave(order, is_leaving, self.shared.advertiser.current().loss_risk())?;
         if !is_leaving {
-            let assigned = self.shared.problems.subjects(phalanx_status::Code::VipOnInterface);
-            let vip = assigned.iter().find_map(|subject| subject.vip);
+            // The last member has no peer to conflict with, so it does not report that problem.
+            let vip = if resets_connections(order, self.core.view(), self.state.file().member.id) {
+                self.vip_of_another_program()
+            } else {
+                let assigned = self.shared.problems.subjects(phalanx_status::Code::VipOnInterface);
+                assigned.iter().find_map(|subject| subject.vip)
+            };
             done.warnings.extend(self.actions().check_retirement(order, vip)?);
         }
         let begins = !is_leaving && !order.dry_run;

@@ -137,6 +137,17 @@ impl ControlDriver {
         self.suspensions.reporter.report(now, conditions);
     }
 
+    /// Returns a VIP in force that another program has added to a forwarding interface.
+    pub(super) fn vip_of_another_program(&self) -> Option<IpAddr> {
+        let assigned = assigned_addresses(self.state.file());
+        self.state
+            .effective()
+            .services
+            .iter()
+            .map(|service| service.address)
+            .find(|vip| assigned.contains(vip))
+    }
+
     /// Records that this member retires, here and on all other members. Its exit waits for that.
     pub(super) fn retire(&mut self) {
         let now = Instant::now();

@@ -160,7 +160,7 @@ struct RejectedDatagrams {
 struct UnansweredHellos {
     since: Instant,
     unanswered: u32,
-    /// A valid datagram has arrived from the seed since the first of these hellos.
+    /// A valid datagram has arrived from the seed, and the hellos are counted from then.
     heard: bool,
 }
 
@@ -207,10 +207,11 @@ impl IncompatiblePeers {
     }
 
     /// Records a valid datagram from `address`.
-    pub(crate) fn record_valid(&mut self, address: SocketAddr) {
+    pub(crate) fn record_valid(&mut self, now: Instant, address: SocketAddr) {
         self.heard.remove(&address);
-        if let Some(asked) = self.asked.get_mut(&address) {
-            asked.heard = true;
+        // A seed that has just started could not answer the earlier hellos.
+        if let Some(asked) = self.asked.get_mut(&address).filter(|asked| !asked.heard) {
+            *asked = UnansweredHellos { since: now, unanswered: 0, heard: true };
         }
     }
 
@@ -249,5 +250,32 @@ impl IncompatiblePeers {
             .chain(silent)
             .map(|(address, why)| IncompatiblePeer { address, is_seed: is_seed(&address), why })
             .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn seed_that_starts_late_gets_time_to_reply() {
+        #[expect(clippy::disallowed_methods, reason = "virtual time needs an arbitrary starting instant")]
+        let start = Instant::now();
+        let seed = SocketAddr::from(([192, 0, 2, 1], 7946));
+        let mut peers = IncompatiblePeers::default();
+        // The seed sends its own hellos from second 20 on, and never replies.
+        for second in 0..40 {
+            let now = start + Duration::from_secs(second);
+            peers.record_hello(now, seed);
+            if second >= 20 {
+                peers.record_valid(now, seed);
+            }
+            let expected = match second {
+                10..20 => Some(Incompatibility::Silent),
+                30.. => Some(Incompatibility::OneWay),
+                _ => None,
+            };
+            assert_eq!(peers.list(now, |_| true).first().map(|peer| peer.why), expected, "second {second}");
+        }
     }
 }

@@ -94,7 +94,7 @@ impl Membership {
             }
         }
         if from.ip() == peer.address.ip() || self.is_member(peer.id) {
-            self.incompatible_peers.record_valid(from);
+            self.incompatible_peers.record_valid(now, from);
         } else {
             // If the peer's own address is reachable too, the welcome and its gossip end both reports.
             self.record_incompatible(now, from, Incompatibility::BehindNat(peer.address.ip()));
@@ -126,7 +126,7 @@ impl Membership {
             }
             self.warn_shared(welcome.identity.id, field);
         }
-        self.incompatible_peers.record_valid(from);
+        self.incompatible_peers.record_valid(now, from);
         self.reconcile_identity(now, welcome.you);
         self.joining.signs.record_greeting(now, from, welcome.state);
         let known = self.swim.0.iter_members().any(|member| *member.id() == welcome.identity);

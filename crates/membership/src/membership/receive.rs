@@ -132,7 +132,7 @@ impl Membership {
                 if !self.drive(now, |swim, io| swim.handle_data(&filtered, io)) {
                     self.counters.damaged += 1;
                 }
-                self.incompatible_peers.record_valid(from);
+                self.incompatible_peers.record_valid(now, from);
                 self.incompatible_peers.record_reply(from);
                 self.notify_if_suspected(now, sender);
             }

@@ -47,6 +47,15 @@ fn member_named(members: &Members, name: &str) -> anyhow::Result<u32> {
     }
 }
 
+/// Keeps only the services called `name`, and fails if there is none.
+pub(crate) fn retain_service(services: &mut Services, name: &str) -> anyhow::Result<()> {
+    services.services.retain(|service| service.is_called(name));
+    if services.services.is_empty() {
+        bail!("there is no service {}: `phalanx services` lists them", shown(name));
+    }
+    Ok(())
+}
+
 /// Returns the backend that an address or a name stands for. A name is looked up in `service`, or else in all services.
 pub(crate) async fn backend(
     client: &Client,
@@ -56,9 +65,12 @@ pub(crate) async fn backend(
     if let Ok(key) = text.parse() {
         return Ok(key);
     }
-    let services: Services = client.call(Request::get("/v1/services")).await?;
-    let of = services.services.iter().filter(|one| service.is_none_or(|name| one.is_called(name)));
-    let named = of.flat_map(|service| &service.backends).filter(|one| one.name.as_deref() == Some(text));
+    let mut services: Services = client.call(Request::get("/v1/services")).await?;
+    if let Some(name) = service {
+        retain_service(&mut services, name)?;
+    }
+    let all = services.services.iter().flat_map(|service| &service.backends);
+    let named = all.filter(|one| one.name.as_deref() == Some(text));
     let keys: Vec<BackendKey> = named.map(phalanx_admin::BackendStatus::key).collect();
     match keys[..] {
         [] => {

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 
 use phalanx_admin::MemberNames;
-use phalanx_config::{parse_socket, shown};
+use phalanx_config::parse_socket;
 use serde::de::DeserializeOwned;
 
 use crate::DaemonArgs;
@@ -73,10 +73,7 @@ pub(crate) async fn services(
     let client = daemon.connection.for_query()?;
     let response = client.fetch(Request::get(SERVICES)).await?;
     let mut answer: phalanx_admin::Services = client.parse(&response)?;
-    answer.services.retain(|service| service.is_called(name));
-    if answer.services.is_empty() {
-        anyhow::bail!("there is no service {}: `phalanx services` lists them", shown(name));
-    }
+    crate::names::retain_service(&mut answer, name)?;
     answer.vips.retain(|vip| {
         answer.services.iter().any(|service| {
             let is_source = vip.source_prefix.is_some() && vip.source_prefix == service.source_prefix;

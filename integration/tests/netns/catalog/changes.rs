@@ -23,6 +23,8 @@ fn removed_backend_drains_and_a_service_with_connections_is_only_removed_by_forc
     assert_eq!(backends(&old), [1, 2].into());
     let mistyped = site.run_refused(2, &["backend", "remove", "web", "wbe1"]);
     assert!(mistyped.contains("nor a backend's name"), "{mistyped}");
+    let mistyped = site.run_refused(2, &["backend", "remove", "wbe", "web1"]);
+    assert!(mistyped.contains("there is no service wbe"), "{mistyped}");
     site.run_clean(2, &["backend", "remove", "web", &site.backend_address(1)]);
     assert_eq!(site.backends_in_use(), [2].into());
     old.iter_mut().for_each(Connection::assert_works);

@@ -52,11 +52,11 @@ impl ActionContext<'_> {
         Ok(Done { done, ..Done::default() })
     }
 
-    /// Refuses a retirement that would hand `assigned_vip` over badly, and otherwise returns its warning, if it needs one.
-    /// This host has that VIP on an interface, as keepalived's master does.
+    /// Checks a retirement, and returns its warning, if it needs one. `assigned_vip` is a VIP that another program has added
+    /// to an interface of this host, as keepalived's master does. With such a VIP, there are two reasons to refuse:
     ///
-    /// - Before its peers, one of them would take the VIP, and the router would keep sending to that host after it has left too.
-    /// - With blocks or drains in force, the other program would admit those clients, and use those servers.
+    /// - This member has a peer. The peer would take the VIP, and the router would keep sending to its host after it has left too.
+    /// - Blocks or drains are in force. The other program would admit those clients, and use those servers.
     pub fn check_retirement(
         &self,
         order: &LeaveOrder,
@@ -88,6 +88,7 @@ impl ActionContext<'_> {
     }
 
     /// Lists the blocks and the backends' drains that apply at this site, if there are any. An ejection ends by itself.
+    /// A removed backend's drain counts, because another program may still have that server.
     pub fn restrictions(&self) -> Option<String> {
         let overrides = self.exchange.overrides();
         // A retired member has no service in force, so only a service that is known to be elsewhere is left out.

@@ -7,6 +7,9 @@ use phalanx_integration::{output, text};
 
 use super::*;
 
+/// The number of the host that [`pair_with_a_ban`] bans.
+const BANNED_HOST: u8 = 50;
+
 fn holders(site: &Site) -> Vec<serde_json::Value> {
     let services = site.ask(1, "/v1/services");
     services["vips"].as_array().into_iter().flatten().map(|vip| vip["answered_by"].clone()).collect()
@@ -120,24 +123,34 @@ fn member_leaves_the_vips_to_its_peer_until_the_port_is_open() {
     site.until_served(Client::Known);
 }
 
-#[test]
-fn ban_of_half_of_the_clients_is_no_closed_port_unless_only_one_member_has_it() {
+/// Starts a pair with open ports and two clients, and bans one client on the member that has the first VIP.
+/// Returns the site, that member, its rules and the clients' connections.
+fn pair_with_a_ban() -> (Site, u32, String, impl Sized) {
     let mut site = Site::new(2);
     let open_port = format!("th dport {PORT} accept");
     site.ids().for_each(|id| set_rules(site.host(id), &format!("{BASICS}; {open_port}")));
     site.start();
-    let banned = site.network.add_host(50);
-    let _connections = [&site.network.client, &banned]
+    let banned = site.network.add_host(BANNED_HOST);
+    let connections = [&site.network.client, &banned]
         .map(|host| FAMILIES.map(|family| host.connect((family.vip(), PORT).into(), PATIENCE).unwrap()));
-    let [v4, v6] = FAMILIES.map(|family| family.address(1, 50));
+    let [v4, v6] = FAMILIES.map(|family| family.address(1, BANNED_HOST));
     let ban = format!("{BASICS}; ip saddr {v4} drop; ip6 saddr {v6} drop; {open_port}");
+    let banning = if holders(&site)[0] == 1 { 1 } else { 2 };
+    set_rules(site.host(banning), &ban);
+    (site, banning, ban, (banned, connections))
+}
 
-    // The peer has admitted another client first, so only the records show this one.
-    let restarted = if holders(&site)[0] == 1 { 1 } else { 2 };
-    set_rules(site.host(restarted), &ban);
-    let doctor = text(&site.phalanx(restarted, &["doctor"]).stdout);
-    assert!(doctor.contains(&format!("refuses {v4}")), "{doctor}");
+/// The peer has admitted another client first, so only the records show this one.
+#[test]
+fn doctor_finds_a_ban_that_only_one_member_has() {
+    let (site, banning, _, _connections) = pair_with_a_ban();
+    let doctor = text(&site.phalanx(banning, &["doctor"]).stdout);
+    assert!(doctor.contains(&format!("refuses {}", Family::V4.address(1, BANNED_HOST))), "{doctor}");
+}
 
+#[test]
+fn ban_of_half_of_the_clients_is_no_closed_port_unless_only_one_member_has_it() {
+    let (mut site, restarted, ban, _connections) = pair_with_a_ban();
     // Returns the length of the member's log before its start.
     let restart = |site: &mut Site| {
         site.stop(restarted);

@@ -120,7 +120,7 @@ const FORGED: &str = "forged";
 const BUSY_SERVERS: &str = "accept-queues-overflow";
 
 /// The trials of the rules by which source NAT follows its servers.
-pub const SOURCE_NAT_TRIALS: [Trial; 22] = [
+pub const SOURCE_NAT_TRIALS: [Trial; 23] = [
     // Each side of the partition gives out sources, and the servers' data go to either.
     Trial {
         name: "partition,listeners,heal",
@@ -219,6 +219,15 @@ pub const SOURCE_NAT_TRIALS: [Trial; 22] = [
         name: "backend-refuses+restart",
         changes: |draw| {
             refused_syns().chain([(100, CrashDaemon(draw.first)), (4_000, Adopt(draw.first))]).collect()
+        },
+    },
+    // The refusals last through the whole handover that follows the member's return.
+    Trial {
+        name: "restart,backend-refuses",
+        changes: |draw| {
+            let length = Duration::from_secs(8);
+            let refusals = [(4_000, BackendRefuses(1, length)), (4_000, Arrivals(800, length))];
+            [(0, CrashDaemon(draw.first)), (4_000, Adopt(draw.first))].into_iter().chain(refusals).collect()
         },
     },
     Trial { name: "servers-reset", changes: |_| vec![(0, ServersReset), CHECKPOINT] },

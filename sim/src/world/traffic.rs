@@ -497,6 +497,7 @@ impl World {
             entry.stop_waiting();
             // A SYN on the tuple of an established record is not tried again.
             self.source_counts.refused += u64::from(!matches!(entry.profile, Profile::Vanishing(_)));
+            self.log(|| format!("the client of flow {flow} is refused"));
         }
     }
 

@@ -73,7 +73,7 @@ pub(crate) async fn services(
     let client = daemon.connection.for_query()?;
     let response = client.fetch(Request::get(SERVICES)).await?;
     let mut answer: phalanx_admin::Services = client.parse(&response)?;
-    crate::names::retain_service(&mut answer, name)?;
+    names::retain_service(&mut answer, name)?;
     answer.vips.retain(|vip| {
         answer.services.iter().any(|service| {
             let is_source = vip.source_prefix.is_some() && vip.source_prefix == service.source_prefix;

@@ -345,6 +345,8 @@ fn programs_never_reach_a_standby_whose_daemon_is_down() {
 fn removed_service_leaves_no_route_for_an_address_that_the_operator_has_added() {
     let mut pair = Pair::new();
     let _servers = pair.servers();
+    // A host that answers ARP for the VIP before its member has started would make the peer suspend that VIP.
+    pair.host(1).sysctl(&[("net/ipv4/conf/all/arp_ignore", "1")]).unwrap();
     ip(pair.host(1), "address add 10.0.1.100/32 dev lo");
     pair.start(&services(ONE_ACTIVE));
     let is_guarded =

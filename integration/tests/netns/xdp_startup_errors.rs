@@ -178,7 +178,7 @@ fn interface_without_native_xdp_gets_tc_and_the_reason() {
 }
 
 #[test]
-fn object_without_tc_programs_works_only_in_native_mode() {
+fn incomplete_object_is_refused_with_what_it_lacks() {
     let mut object = phalanx_forwarder_xdp::object::OBJECT.to_vec();
     for name in ["phalanx_tc", "TC_STAGES", "PEER_MACS", "CLIENT_ROUTES"].map(str::as_bytes) {
         while let Some(start) = object.windows(name.len()).position(|bytes| bytes == name) {
@@ -186,14 +186,11 @@ fn object_without_tc_programs_works_only_in_native_mode() {
         }
     }
     let directory = open_directory();
-    let path = directory.path().join("earlier.o");
+    let path = directory.path().join("incomplete.o");
     std::fs::write(&path, object).expect("write");
     let settings = format!("pin_dir = \"\"\nbpf_object = {path:?}");
-    let netns = host(1500);
-    assert_eq!(start(&netns, &configuration("[\"eth0\"]", &settings), &[]).status.code(), RAN);
-    netns.netlink().expect("netlink").create_bridge("br0").expect("a bridge");
-    let message = refusal(&start(&netns, &configuration("[\"br0\"]", &settings), &[]));
-    assert_contains_all(&message, &["earlier.o", "no tc program"]);
+    let message = refusal(&start(&host(1500), &configuration("[\"eth0\"]", &settings), &[]));
+    assert_contains_all(&message, &["the object has no map PEER_MACS"]);
 }
 
 #[test]

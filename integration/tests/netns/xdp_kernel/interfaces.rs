@@ -6,12 +6,8 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use aya::programs::links::FdLink;
-use aya::programs::{Xdp, XdpMode};
 use phalanx_forwarder::Forwarder as _;
 use phalanx_forwarder::engine::TableLimits;
-use phalanx_forwarder_xdp::abi::ENTRY;
-use phalanx_forwarder_xdp::object::OBJECT;
 use phalanx_forwarder_xdp::{StartError, XdpForwarder, attach_pass, attached_program, detach};
 use phalanx_integration::open_directory;
 use phalanx_lab::bpffs::Pins;
@@ -153,28 +149,4 @@ fn several_interfaces_are_attached_adopted_and_detached() {
     assert!(detach(&pins).expect("detach"));
     host.until_programs_are([None; 2]);
     assert_eq!(host.forwards(NEVER), [false; 2]);
-}
-
-#[test]
-fn generic_link_of_an_earlier_release_is_replaced_by_tc() {
-    let keep = open_directory();
-    let file_system = Pins::mount(keep.path()).expect("a BPF file system");
-    let pins = file_system.of(1);
-    let netns = Netns::new("host").expect("a namespace");
-    let wires =
-        [Wire::new(&netns, ["eth0", "peer0"], OUR_MAC), Wire::new(&netns, ["eth1", "peer1"], SECOND_MAC)];
-    let mut host = Host { netns, wires, clients: 0.. };
-    // Without a plan, this program passes every frame.
-    let mut ebpf = aya::Ebpf::load(OBJECT).expect("the object");
-    let program: &mut Xdp = ebpf.program_mut(ENTRY).expect("the program").try_into().expect("an XDP program");
-    program.load().expect("load");
-    let attach = || program.attach("eth0", XdpMode::Skb).and_then(|id| program.take_link(id));
-    let link = FdLink::try_from(host.netns.enter(attach).expect("enter").expect("attach")).expect("a link");
-    std::fs::create_dir_all(&pins).expect("the pin directory");
-    drop(link.pin(pins.join("link-eth0")).expect("pin"));
-    assert!(host.programs()[0].is_some());
-
-    let forwarder = host.start(&["eth0", "eth1"], &pins).expect("it starts");
-    let hooks: Vec<&str> = forwarder.hooks().iter().map(|(_, hook)| hook.as_str()).collect();
-    assert_eq!((hooks, host.programs()[0], host.forwards(SOON)), (vec!["tc", "xdp"], None, [true; 2]));
 }

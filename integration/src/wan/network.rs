@@ -12,6 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use phalanx_flow::encap::GENEVE_LENGTH;
+use phalanx_flow::key::TCP;
+use phalanx_flow::packet::{Link, parse};
 use phalanx_forwarder::ForwarderKind;
 use phalanx_lab::netns::Netns;
 use phalanx_lab::wan::{End, Quality, Wan};
@@ -163,5 +165,14 @@ fn client_packet(packet: &[u8]) -> Option<&[u8]> {
     candidates.find(|inner| {
         inner.starts_with(&[0x45])
             && inner.get(12..20).is_some_and(|addresses| addresses.chunks(4).any(is_client))
+            && !is_source_check(inner)
+    })
+}
+
+/// Members test each source address with a handshake whose SYN has sequence number 0. Like a health check, it also goes to
+/// the backends of other sites.
+fn is_source_check(packet: &[u8]) -> bool {
+    parse(packet, Link::Ip).is_ok_and(|packet| {
+        packet.key.protocol == TCP && (packet.tcp_sequence <= 1 || packet.tcp_acknowledgment == 1)
     })
 }

@@ -7,17 +7,19 @@ use rustix::fs::{CWD, FileType, Mode, mknodat};
 
 use crate::member::Member;
 
-/// Replaces the log of the member's events by a FIFO, or removes that. Opening a FIFO blocks until it has a reader, as any
-/// call does on a hung disk.
+/// Puts a FIFO where the member drafts the file of its events, or removes it. Opening a FIFO blocks until it has a reader,
+/// as any call does on a hung disk.
 pub(crate) fn set_disk_hung(member: &Member, is_hung: bool) -> Result<()> {
-    let log = member.state_dir().join("events.log");
+    let events = member.state_dir().join("events");
+    let draft = events.with_extension("new");
     if is_hung {
-        let fifo = log.with_extension("fifo");
-        mknodat(CWD, &fifo, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).context("cannot create a FIFO")?;
-        fs::rename(fifo, log)?;
-        // A reload is an event, so the member writes.
-        return member.reload();
+        mknodat(CWD, &draft, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).context("cannot create a FIFO")?;
+        // The member writes a file again when one of its two copies is missing.
+        return fs::remove_file(events).context("cannot remove the member's events");
     }
-    let _reader = File::options().read(true).write(true).open(&log).context("cannot open the FIFO")?;
-    Ok(fs::remove_file(log)?)
+    // The member removes its draft after a failed write, so the FIFO gets another name before it gets a reader.
+    let fifo = events.with_extension("fifo");
+    fs::rename(draft, &fifo).context("cannot rename the FIFO")?;
+    let _reader = File::options().read(true).write(true).open(&fifo).context("cannot open the FIFO")?;
+    Ok(fs::remove_file(fifo)?)
 }

@@ -43,7 +43,7 @@ fn no_client_sees_a_refusal_or_waits_and_the_copy_only_saves_time() {
 
 #[test]
 fn refusals_are_retried_while_a_restarted_member_takes_its_rows_back() {
-    let refused = |fault| run("restart,backend-refuses", fault, CHECKPOINT).sources.refused;
+    let refused = |fault| run("restart,backend-refuses", fault, None).sources.refused;
     assert_eq!(refused(None), 0);
     assert!(refused(Some(Fault::ServersIgnored)) > 0);
 }

@@ -221,7 +221,7 @@ pub const SOURCE_NAT_TRIALS: [Trial; 23] = [
             refused_syns().chain([(100, CrashDaemon(draw.first)), (4_000, Adopt(draw.first))]).collect()
         },
     },
-    // The refusals last through the whole handover that follows the member's return.
+    // The backend refuses SYNs while the peers transfer rows to the restarted member, and for some seconds afterwards.
     Trial {
         name: "restart,backend-refuses",
         changes: |draw| {

@@ -160,7 +160,7 @@ struct RejectedDatagrams {
 struct UnansweredHellos {
     since: Instant,
     unanswered: u32,
-    /// A valid datagram has arrived from the seed, and the hellos are counted from then.
+    /// The seed has sent a valid datagram. The other fields then count from its first one.
     heard: bool,
 }
 

@@ -169,8 +169,8 @@ fn client_packet(packet: &[u8]) -> Option<&[u8]> {
     })
 }
 
-/// Members test each source address with a handshake whose SYN has sequence number 0. Like a health check, it also goes to
-/// the backends of other sites.
+/// Returns true if the packet belongs to a handshake by which a member tests a source address, also against the backends of
+/// other sites. The SYN has sequence number 0, so the SYN-ACK acknowledges 1, and the member's RST has sequence number 1.
 fn is_source_check(packet: &[u8]) -> bool {
     parse(packet, Link::Ip).is_ok_and(|packet| {
         packet.key.protocol == TCP && (packet.tcp_sequence <= 1 || packet.tcp_acknowledgment == 1)

@@ -7,8 +7,8 @@ use rustix::fs::{CWD, FileType, Mode, mknodat};
 
 use crate::member::Member;
 
-/// Puts a FIFO where the member drafts the file of its events, or removes it. Opening a FIFO blocks until it has a reader,
-/// as any call does on a hung disk.
+/// Creates or removes a FIFO at the path of the temporary file through which the member saves its events. Opening a FIFO
+/// blocks until it has a reader, as any call does on a hung disk.
 pub(crate) fn set_disk_hung(member: &Member, is_hung: bool) -> Result<()> {
     let events = member.state_dir().join("events");
     let draft = events.with_extension("new");
@@ -17,7 +17,7 @@ pub(crate) fn set_disk_hung(member: &Member, is_hung: bool) -> Result<()> {
         // The member writes a file again when one of its two copies is missing.
         return fs::remove_file(events).context("cannot remove the member's events");
     }
-    // The member removes its draft after a failed write, so the FIFO gets another name before it gets a reader.
+    // The member deletes its temporary file after a failed write, so rename the FIFO before opening it.
     let fifo = events.with_extension("fifo");
     fs::rename(draft, &fifo).context("cannot rename the FIFO")?;
     let _reader = File::options().read(true).write(true).open(&fifo).context("cannot open the FIFO")?;

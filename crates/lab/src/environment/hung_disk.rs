@@ -1,6 +1,7 @@
 //! Makes a member's disk hang, without a file system of its own.
 
 use std::fs::{self, File};
+use std::io::ErrorKind;
 
 use anyhow::{Context as _, Result};
 use rustix::fs::{CWD, FileType, Mode, mknodat};
@@ -14,8 +15,11 @@ pub(crate) fn set_disk_hung(member: &Member, is_hung: bool) -> Result<()> {
     let draft = events.with_extension("new");
     if is_hung {
         mknodat(CWD, &draft, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).context("cannot create a FIFO")?;
-        // The member writes a file again when one of its two copies is missing.
-        return fs::remove_file(events).context("cannot remove the member's events");
+        // The member writes a file again when one of its two copies is missing. If it has just started, both are.
+        return match fs::remove_file(events) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => removed.context("cannot remove the member's events"),
+        };
     }
     // The member deletes its temporary file after a failed write, so rename the FIFO before opening it.
     let fifo = events.with_extension("fifo");

@@ -157,15 +157,16 @@ fn router(site: usize) -> Netns {
 /// Finds a packet from or to a client or a source address: a bare one, or one in GUE or a hand-off.
 fn client_packet(packet: &[u8]) -> Option<&[u8]> {
     const IP_AND_UDP: usize = 28;
-    let is_client = |address: &[u8]| {
-        matches!(address, [10, _, CLIENTS, CLIENT] | [10, _, LAN | ROUTED, FIRST_SOURCE..=u8::MAX])
-    };
     let mut candidates =
         [0, IP_AND_UDP, IP_AND_UDP + GENEVE_LENGTH].into_iter().filter_map(|at| packet.get(at..));
     candidates.find(|inner| {
+        let is_of_client = |address: &[u8]| match address {
+            [10, _, CLIENTS, CLIENT] => true,
+            [10, _, LAN | ROUTED, FIRST_SOURCE..=u8::MAX] => !is_source_check(inner),
+            _ => false,
+        };
         inner.starts_with(&[0x45])
-            && inner.get(12..20).is_some_and(|addresses| addresses.chunks(4).any(is_client))
-            && !is_source_check(inner)
+            && inner.get(12..20).is_some_and(|addresses| addresses.chunks(4).any(is_of_client))
     })
 }
 

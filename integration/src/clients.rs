@@ -180,6 +180,8 @@ pub enum Kind {
 struct Seen {
     kind: Kind,
     server: Option<u8>,
+    /// The port of a short connection that has opened.
+    port: Option<u16>,
     /// The beginning and length of each wait.
     waits: Vec<(Instant, Duration)>,
     error: Option<io::Error>,
@@ -259,7 +261,7 @@ impl Drop for Traffic {
 /// Runs one client. A connection of the pool first waits for `phase`.
 fn run(kind: Kind, vip: SocketAddr, phase: Duration, progress: &Progress) -> Vec<Seen> {
     let goes_on = &|| progress.goes_on();
-    let mut seen = Seen { kind, server: None, waits: Vec::new(), error: None };
+    let mut seen = Seen { kind, server: None, port: None, waits: Vec::new(), error: None };
     seen.error = match kind {
         Kind::Short => return open_short_connections(vip, goes_on),
         Kind::Udp => exchange_datagrams(&mut seen, vip, goes_on),
@@ -309,7 +311,9 @@ fn open_short_connections(vip: SocketAddr, goes_on: &dyn Fn() -> bool) -> Vec<Se
             let began = Instant::now();
             let result = connect(vip, 3 * POOL_INTERVAL);
             let server = result.as_ref().ok().map(|(_, server)| *server);
-            Seen { kind: Kind::Short, server, waits: vec![(began, began.elapsed())], error: result.err() }
+            let port = result.as_ref().ok().map(|(stream, _)| stream.local_addr().unwrap().port());
+            let (error, waits) = (result.err(), vec![(began, began.elapsed())]);
+            Seen { kind: Kind::Short, server, port, waits, error }
         }));
         sleep(2 * INTERVAL);
     }
@@ -394,6 +398,13 @@ impl Outcome {
             }
         }
         failures
+    }
+
+    /// Returns the ports of the short connections that closed in this period.
+    pub fn closed_during(&self, period: &Range<Instant>) -> Vec<u16> {
+        let is_closed =
+            |seen: &&Seen| seen.waits.iter().all(|(began, length)| period.contains(&(*began + *length)));
+        self.seen.iter().filter(is_closed).filter_map(|seen| seen.port).collect()
     }
 
     /// Counts the short connections that failed.

@@ -49,6 +49,10 @@ impl Recipe {
         matches!(self, Self::FloatingIp | Self::SharedHosts)
     }
 
+    pub(super) fn has_source_nat(self) -> bool {
+        !matches!(self, Self::Direct | Self::FloatingIp)
+    }
+
     pub(super) fn has_udp(self) -> bool {
         self == Self::Direct
     }

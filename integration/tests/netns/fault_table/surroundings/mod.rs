@@ -28,6 +28,9 @@ const LEARNING: Duration = Duration::from_secs(3);
 /// The members probe the newest connections 65 s after a change of their holders.
 const LAST_PROBE: Duration = Duration::from_secs(67);
 
+/// An owner replicates a connection's end within this time.
+const REPLICATION: Duration = Duration::from_millis(100);
+
 const IDLE: usize = 12;
 const PERIOD: Duration = Duration::from_millis(500);
 
@@ -42,6 +45,9 @@ const CELLS: [(&str, Option<(Fault, Target)>); 4] = [
 struct Run {
     site: Site,
     surroundings: &'static [Surrounding],
+    /// The ports of the connections that closed just as a member lost its power, so that only it may have seen their FIN.
+    /// Without source NAT, no member can ask the server, and they count as active until their idle timeout.
+    closed_unseen: Vec<u16>,
 }
 
 fn check(recipe: Recipe, surroundings: &'static [Surrounding]) {
@@ -52,7 +58,7 @@ fn check(recipe: Recipe, surroundings: &'static [Surrounding]) {
     sleep(LEARNING);
     surroundings.iter().for_each(|one| one.begin(&site));
     site.until_settled();
-    let mut run = Run { site, surroundings };
+    let mut run = Run { site, surroundings, closed_unseen: Vec::new() };
     let mut failures = Vec::new();
     for (name, fault) in CELLS {
         let cell = format!("| {recipe:?} | {surroundings:?} | {name} |");
@@ -84,8 +90,13 @@ impl Run {
 
         let watch = Watch::start(self.site.network.members.clone());
         let mut failures = self.watch(WARM_UP, &[], Some(holder));
+        let mut unreplicated = None;
         if let Some((fault, _)) = fault {
+            let began = Instant::now();
             let injected = fault.inject(&mut self.site, id);
+            if fault == Fault::PowerLoss && !recipe.has_source_nat() {
+                unreplicated = Some(began.checked_sub(REPLICATION).unwrap()..Instant::now());
+            }
             let true_problems = [fault.causes(recipe), fault.consequences(recipe)].concat();
             failures.extend(self.watch(LEAST_FAULT, &true_problems, None));
             fault.repair(&mut self.site, id, injected);
@@ -97,6 +108,7 @@ impl Run {
         self.site.until_settled();
         let alarms = watch.finish();
         let outcome = traffic.finish();
+        self.closed_unseen.extend(unreplicated.iter().flat_map(|period| outcome.closed_during(period)));
         failures.extend(alarms.judge(cell, outcome.failures(gone), None));
         failures.extend(outcome.broken(gone, |_| false));
         if only_hosts_differ {
@@ -115,12 +127,15 @@ impl Run {
         if broken > 0 {
             failures.push(format!("{broken} idle connections broke"));
         } else if !is_soon(LONGEST_RECOVERY / 3, || {
-            (idle.count()..=self.server_sockets()).contains(&self.active_connections())
+            let unseen =
+                self.established_ports().into_iter().filter(|port| self.closed_unseen.contains(port));
+            (idle.count()..=self.server_sockets() + unseen.count()).contains(&self.active_connections())
         }) {
             failures.push(format!(
-                "{} connections count as active, and the server has {}",
+                "{} connections count as active, and the server has {}; their ports are {:?}",
                 self.active_connections(),
-                self.server_sockets()
+                self.server_sockets(),
+                self.established_ports()
             ));
         }
         failures
@@ -154,9 +169,10 @@ impl Run {
     /// The server keeps a socket whose client's FIN a NAT has dropped, so it may have more than the idle ones.
     fn server_sockets(&self) -> usize {
         let Site { recipe, network, .. } = &self.site;
-        let filter = match recipe {
-            Recipe::Direct | Recipe::FloatingIp => format!("src {}:{PORT}", recipe.vip().ip()),
-            _ => "dst 10.0.1.224/29".to_owned(),
+        let filter = if recipe.has_source_nat() {
+            "dst 10.0.1.224/29".to_owned()
+        } else {
+            format!("src {}:{PORT}", recipe.vip().ip())
         };
         let count = |host: &Netns| {
             stdout_of(host, Command::new("ss").args(["-Htn", "state", "established"]).args(filter.split(' ')))
@@ -174,6 +190,13 @@ impl Run {
         let daemons = &self.site.daemons;
         daemons.ids().map(|id| daemons.metric(id, "phalanx_backend_active_connections", "app")).sum::<f64>()
             as usize
+    }
+
+    /// The client ports of the connections that the members list as established.
+    fn established_ports(&self) -> Vec<u16> {
+        let list = self.site.daemons.ask(1, "/v1/connections?service=app&state=established");
+        let entries = list["connections"].as_array().expect("a list").iter();
+        entries.map(|entry| entry["client"]["port"].as_u64().expect("a port") as u16).collect()
     }
 }
 

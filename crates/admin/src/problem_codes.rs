@@ -242,7 +242,7 @@ codes! {
     MemberDown = "member_down" Warning
         "A member has failed, or is cut off"
         "Restart it, or let its gossip pass if it is running, and change no other member until the rest are safe to lose";
-    /// It is reported at once if the member waits for a successor, or for a running cluster that it cannot reach.
+    /// It is reported at once if the member waits for a successor, and after 1 s if it cannot reach a running cluster.
     /// The problem is a warning if the member hears an active member.
     /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other).
     MemberCannotJoin = "member_cannot_join" Critical raise_after 10

@@ -10,16 +10,21 @@ use phalanx_membership::Directory;
 use phalanx_membership::{Incompatibility, JoinWait, MemberState, Membership, Warning, start_time};
 
 use super::clock_steps::{Step, WallClock};
-use phalanx_status::{Code, Problems, Reporter, Severity, Subject, condition, named};
+use phalanx_status::{Code, Condition, Problems, Reporter, Severity, Subject, condition, named};
 
 /// A sample is discarded if the monotonic clock and the wall clock were read further apart than this.
 const MAX_SAMPLE_GAP: Duration = Duration::from_millis(50);
+
+/// A peer that has just started or formed the cluster shows that by a sign first, and by its gossip within this time.
+const GOSSIP_FOLLOWS_SIGN: Duration = Duration::from_secs(1);
 
 /// Reports incompatible peers, a long join and wrong clocks.
 pub(super) struct CompatibilityMonitor {
     local: MemberId,
     problems: Problems,
     join_reporter: Reporter,
+    /// Since when a sign of a running cluster keeps this member out.
+    sign_since: Option<Instant>,
     peer_reporter: Reporter,
     /// The last member that was seen at each gossip address.
     members: HashMap<SocketAddr, MemberId>,
@@ -32,6 +37,7 @@ impl CompatibilityMonitor {
         Self {
             local,
             join_reporter: problems.reporter(),
+            sign_since: None,
             peer_reporter: problems.reporter(),
             problems,
             members: HashMap::new(),
@@ -47,40 +53,11 @@ impl CompatibilityMonitor {
     }
 
     /// Reports why this member is still joining. Call it on every tick, because the problem keeps the member not ready.
-    pub(super) fn update_join(&self, membership: &Membership, now: Instant) {
-        let waiting = membership.join_wait(now).map(|wait| match wait {
-            JoinWait::Cluster(ref sign) => {
-                let apart = condition!(
-                    Code::MemberCannotJoin,
-                    Severity::NotReady,
-                    "cannot reach the running cluster",
-                    wait.describe(named)
-                )
-                .at_once();
-                if sign.shows_active_member() { apart.while_clients_are_served() } else { apart }
-            }
-            JoinWait::OldMember { is_served, .. } => {
-                let apart = condition!(
-                    Code::MemberCannotJoin,
-                    Severity::NotReady,
-                    "cannot reach the running cluster",
-                    wait.describe(named)
-                )
-                .at_once();
-                if is_served { apart.while_clients_are_served() } else { apart }
-            }
-            _ => {
-                let joining = condition!(
-                    Code::MemberCannotJoin,
-                    Severity::NotReady,
-                    "member is still joining",
-                    wait.describe(named)
-                );
-                // This member has found no active peer, so nobody serves the clients.
-                if matches!(wait, JoinWait::Successor(_)) { joining.at_once() } else { joining }
-            }
-        });
-        self.join_reporter.report(now, waiting);
+    pub(super) fn update_join(&mut self, membership: &Membership, now: Instant) {
+        let wait = membership.join_wait(now);
+        self.sign_since = matches!(wait, Some(JoinWait::Cluster(_))).then(|| self.sign_since.unwrap_or(now));
+        let has_sign_lasted = self.sign_since.is_some_and(|since| now >= since + GOSSIP_FOLLOWS_SIGN);
+        self.join_reporter.report(now, wait.map(|wait| join_condition(&wait, has_sign_lasted)));
     }
 
     /// Reports the incompatible peers and the wrong clocks.
@@ -131,12 +108,7 @@ impl CompatibilityMonitor {
     }
 
     /// Describes the peers that the directory cannot admit. None of them keeps this member from serving its site.
-    fn of_other_sites(
-        &mut self,
-        site: &Membership,
-        directory: &Directory,
-        now: Instant,
-    ) -> Vec<phalanx_status::Condition> {
+    fn of_other_sites(&mut self, site: &Membership, directory: &Directory, now: Instant) -> Vec<Condition> {
         self.members.extend(directory.remote().iter().map(|member| (member.address, member.id)));
         let mut conditions = Vec::new();
         for peer in directory.incompatible_peers(now, site) {
@@ -160,8 +132,28 @@ impl CompatibilityMonitor {
     }
 }
 
+/// The condition of a member that waits to join. It is a problem at once, unless a normal start has such a wait too.
+fn join_condition(wait: &JoinWait, has_sign_lasted: bool) -> Condition {
+    let (code, detail) = (Code::MemberCannotJoin, || wait.describe(named));
+    let apart = |is_served: bool| {
+        let apart = condition!(code, Severity::NotReady, "cannot reach the running cluster", detail());
+        if is_served { apart.while_clients_are_served() } else { apart }
+    };
+    let joining = || condition!(code, Severity::NotReady, "member is still joining", detail());
+    match wait {
+        JoinWait::Cluster(sign) if has_sign_lasted => apart(sign.shows_active_member()).at_once(),
+        JoinWait::Cluster(sign) => apart(sign.shows_active_member()),
+        JoinWait::OldMember { is_served, .. } => apart(*is_served).at_once(),
+        // This member has found no active peer, so nobody serves the clients.
+        JoinWait::Successor(_) => joining().at_once(),
+        _ => joining(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use phalanx_membership::{Config, KeyRing};
 
     use super::*;
@@ -173,12 +165,13 @@ mod tests {
         Membership::new(Config { seeds, ..Config::new(MemberId(id), address(id), keys) }, 1, now).unwrap()
     }
 
-    /// Returns member 1's warnings after `seconds` of gossip with member 2, which uses `key`.
-    fn warnings(key: u8, seconds: u32) -> Vec<String> {
-        let mut now = Instant::now();
-        let mut both = [member(1, 1, &[2], now), member(2, key, &[], now)];
-        let problems = Problems::default();
-        let mut watch = CompatibilityMonitor::new(MemberId(1), problems.clone());
+    /// Runs two members for `seconds`, and returns the time at the end. `arrives` decides for each datagram.
+    fn gossip(
+        both: &mut [Membership; 2],
+        mut now: Instant,
+        seconds: u32,
+        mut arrives: impl FnMut(&[Membership; 2], Instant) -> bool,
+    ) -> Instant {
         for _ in 0..seconds * 100 {
             now += Duration::from_millis(10);
             for at in 0..2 {
@@ -187,10 +180,22 @@ mod tests {
                     both[at].handle_timeout(now);
                 }
                 while let Some(transmit) = both[at].poll_transmit() {
-                    both[1 - at].handle_datagram(now, from, &transmit.payload);
+                    if arrives(both, now) {
+                        both[1 - at].handle_datagram(now, from, &transmit.payload);
+                    }
                 }
             }
         }
+        now
+    }
+
+    /// Returns member 1's warnings after `seconds` of gossip with member 2, which uses `key`.
+    fn warnings(key: u8, seconds: u32) -> Vec<String> {
+        let start = Instant::now();
+        let mut both = [member(1, 1, &[2], start), member(2, key, &[], start)];
+        let problems = Problems::default();
+        let mut watch = CompatibilityMonitor::new(MemberId(1), problems.clone());
+        let now = gossip(&mut both, start, seconds, |_, _| true);
         watch.update(&both[0], None, now);
         assert_eq!(problems.of(Severity::NotReady), [""; 0]);
         problems.of(Severity::Warning)
@@ -206,12 +211,37 @@ mod tests {
         };
         let membership = Membership::new(config, 1, start).unwrap();
         let problems = Problems::default();
-        let watch = CompatibilityMonitor::new(MemberId(1), problems.clone());
+        let mut watch = CompatibilityMonitor::new(MemberId(1), problems.clone());
         let counts = [0, 1, 2].map(|second| {
             watch.update_join(&membership, start + Duration::from_secs(second));
             problems.of(Severity::NotReady).len()
         });
         assert_eq!(counts, [0, 0, 1]);
+    }
+
+    /// Starts member 2, and member 1 after `delay`. Returns the problems that member 2 has at any time in 5 s.
+    fn problems_of_joiner(key: u8, delay: Duration) -> BTreeSet<String> {
+        let start = Instant::now();
+        let mut both = [member(1, 1, &[2], start + delay), member(2, key, &[1], start)];
+        let problems = Problems::default();
+        let mut watch = CompatibilityMonitor::new(MemberId(2), problems.clone());
+        let (mut seen, mut formed_at) = (BTreeSet::new(), None);
+        gossip(&mut both, start, 5, |both, now| {
+            watch.update_join(&both[1], now);
+            seen.extend(problems.of(Severity::NotReady));
+            // The founder's first announcement is lost, so its reply to a hello may come first.
+            let is_lost = both[0].state() == MemberState::Active && *formed_at.get_or_insert(now) == now;
+            now >= start + delay && !is_lost
+        });
+        seen
+    }
+
+    #[test]
+    fn members_that_start_together_report_nothing_unless_one_stays_out() {
+        for delay in (0..1000).step_by(10).map(Duration::from_millis) {
+            assert_eq!(problems_of_joiner(1, delay), BTreeSet::new(), "{delay:?}");
+            assert_eq!(problems_of_joiner(2, delay).len(), 1, "{delay:?}");
+        }
     }
 
     #[test]

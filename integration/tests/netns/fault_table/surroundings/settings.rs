@@ -104,7 +104,11 @@ impl Surrounding {
                 let proxy = "ct state invalid,untracked synproxy mss 1460 wscale 7 sack-perm";
                 self.track_strictly(server, &format!("tcp dport {PORT} {proxy}; ct state invalid drop"));
                 // As the manual says. The proxy accepts no connection whose addresses and ports it still tracks.
-                server.sysctl(&[("net/netfilter/nf_conntrack_tcp_timeout_time_wait", "1")]).unwrap();
+                let timeouts = [
+                    ("net/netfilter/nf_conntrack_tcp_timeout_time_wait", "1"),
+                    ("net/netfilter/nf_conntrack_tcp_timeout_close", "0"),
+                ];
+                server.sysctl(&timeouts).unwrap();
             }
             Self::SynCookies => server.sysctl(&[("net/ipv4/tcp_syncookies", "2")]).unwrap(),
             Self::NoTimestamps => server.sysctl(&[("net/ipv4/tcp_timestamps", "0")]).unwrap(),

@@ -128,17 +128,30 @@ impl Firewall {
         Ok(this)
     }
 
-    /// Changes the host before it returns. Call it before the forwarder gets the same services.
+    /// Prepares the host for services that the forwarder is about to get. It keeps the parts for the present ones, because a
+    /// host that forwards would route the packets that the forwarder still passes to it.
+    pub fn add_services<'a>(&self, config: &Config, services: impl IntoIterator<Item = &'a ServiceSettings>) {
+        let mut state = lock(&self.0.state);
+        if config.forwarder.bypass_firewall != BypassFirewall::All && state.needs.add_services(services) {
+            self.configure(&mut state, config);
+        }
+    }
+
+    /// Sets the host up for exactly the services that the forwarder has, before it returns.
     pub fn set_services<'a>(&self, config: &Config, services: impl IntoIterator<Item = &'a ServiceSettings>) {
         let mut state = lock(&self.0.state);
         state.needs.set_services(services);
+        self.configure(&mut state, config);
+    }
+
+    fn configure(&self, state: &mut State, config: &Config) {
         let was_bypassed = state.is_bypassed();
         state.bypass.clone_from(&config.forwarder.bypass_firewall);
         if was_bypassed && !state.is_bypassed() {
             state.survey();
             self.0.waker.wake();
         }
-        self.0.apply(&mut state);
+        self.0.apply(state);
     }
 
     /// Sets the members whose frames to the `served` VIPs are already balanced, and pass the forwarder to a server on this

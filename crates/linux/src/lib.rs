@@ -18,6 +18,7 @@ pub mod classic_bpf;
 mod error;
 pub mod ip_packet;
 mod kernel_version;
+mod late_close;
 mod link_counters;
 mod nftables;
 mod nic_offloads;
@@ -32,6 +33,7 @@ pub use bridge_netfilter::bridges_call_netfilter;
 pub use classic_bpf::BpfInstruction;
 pub use error::Error;
 pub use kernel_version::{is_kernel_at_least, kernel_release};
+pub use late_close::LateClose;
 pub use link_counters::received_packets;
 pub use nftables::input_detour::{
     DetourRules, Entrance, InputDetour, ProbeTrap, TrapRules, restore_duplicate,

@@ -12,7 +12,7 @@ use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST,
 use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
 
 use crate::rtnetlink::socket::{HEADER_BYTES, RECEIVE_BYTES};
-use crate::{Error, Mac, Result};
+use crate::{Error, LateClose, Mac, Result};
 
 /// `NFT_TABLE_F_OWNER`, since Linux 5.12: the table ends with its socket, and `nft flush ruleset` skips it.
 pub(crate) const OWNED: i32 = 2;
@@ -80,12 +80,13 @@ pub(crate) struct Set {
     pub(crate) keys: Vec<Vec<u8>>,
 }
 
-/// A table that the kernel removes however the process ends.
+/// A table that the kernel removes however the process ends. It outlasts the process's other files, also those
+/// with a [`LateClose`], so that packets which they lead to it still meet its rules.
 #[derive(Debug)]
 pub(crate) struct OwnedTable {
     name: String,
     family: i32,
-    owner: Option<Socket>,
+    owner: Option<(Socket, LateClose)>,
 }
 
 impl OwnedTable {
@@ -123,9 +124,9 @@ impl OwnedTable {
         if chains.is_empty() && self.owner.is_none() {
             return Ok(());
         }
-        let socket = self.owner.take().map_or_else(open, Ok)?;
-        run(&socket, &[self.requests(sets, chains), batch_mark(libc::NFNL_MSG_BATCH_END)].concat())?;
-        self.owner = (!chains.is_empty()).then_some(socket);
+        let owner = self.owner.take().map_or_else(open_owner, Ok)?;
+        run(&owner.0, &[self.requests(sets, chains), batch_mark(libc::NFNL_MSG_BATCH_END)].concat())?;
+        self.owner = (!chains.is_empty()).then_some(owner);
         Ok(())
     }
 
@@ -175,6 +176,12 @@ impl OwnedTable {
         }
         messages.concat()
     }
+}
+
+fn open_owner() -> io::Result<(Socket, LateClose)> {
+    let socket = open()?;
+    let late_close = LateClose::new(&socket)?.later()?;
+    Ok((socket, late_close))
 }
 
 fn run(socket: &Socket, batch: &[u8]) -> io::Result<()> {

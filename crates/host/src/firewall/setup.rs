@@ -3,7 +3,7 @@
 //! The tables, the device and its routes end with the process. The routing rules and the filters on `lo` outlive a killed
 //! daemon, and then match nothing.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::os::fd::AsFd as _;
 
@@ -14,7 +14,7 @@ use phalanx_forwarder::firewall::{MAX_INTERFACES, Marks};
 use phalanx_forwarder::{Forwarder, ServiceSettings};
 use phalanx_linux::{
     Address, AddressPorts, DetourRules, Entrance, Family, HiddenRoutes, InputDetour, KERNEL, LOCAL_TABLE,
-    LOOPBACK, Netlink, NetworkLink, NextHop, Route, RouteKind, Tun, bond_port_macs,
+    LOOPBACK, LateClose, Netlink, NetworkLink, NextHop, Route, RouteKind, Tun, bond_port_macs,
 };
 
 use super::OWN_TABLES;
@@ -76,6 +76,22 @@ impl Needs {
         self.exempt.retain(|ports| vips.contains(&ports.address));
     }
 
+    /// Also asks about the ports that `services` need, and returns true if there are new ones.
+    pub(super) fn add_services<'a>(
+        &mut self,
+        services: impl IntoIterator<Item = &'a ServiceSettings>,
+    ) -> bool {
+        let mut next = Self::default();
+        next.set_services(services);
+        let before = (self.asked.len(), self.exempt.len());
+        let (asked, exempt): (HashSet<_>, HashSet<_>) =
+            (self.asked.iter().collect(), next.exempt.iter().collect());
+        next.asked.retain(|ports| !asked.contains(ports));
+        self.asked.append(&mut next.asked);
+        self.exempt.retain(|ports| exempt.contains(ports));
+        before != (self.asked.len(), self.exempt.len())
+    }
+
     pub(super) fn vips(&self) -> BTreeSet<IpAddr> {
         self.asked.iter().map(|ports| ports.address).collect()
     }
@@ -102,6 +118,9 @@ pub(super) struct Setup {
 
 struct Device {
     tun: Tun,
+    /// After a crash, a work queue empties the BPF table that passes packets. Removing the device sleeps, which gives that queue
+    /// its turn before the nftables tables end.
+    _late_close: LateClose,
     index: u32,
     /// The VIPs that have a route through it.
     routed: BTreeSet<IpAddr>,
@@ -236,7 +255,7 @@ impl Setup {
             Some(device) => device,
             None => Device::open(&mut self.netlink)?,
         };
-        let Device { tun, index, routed } = self.device.insert(device);
+        let Device { tun, index, routed, .. } = self.device.insert(device);
         if vips.iter().any(IpAddr::is_ipv6) {
             // Adding the route fails, if this does.
             let _ = enable_ipv6(tun.name());
@@ -304,7 +323,7 @@ impl Device {
         netlink.set_group(index, HIDDEN.group)?;
         netlink.disable_link_local_address(index)?;
         netlink.set_up(index)?;
-        Ok(Self { tun, index, routed: BTreeSet::new() })
+        Ok(Self { _late_close: LateClose::new(&tun)?, tun, index, routed: BTreeSet::new() })
     }
 }
 

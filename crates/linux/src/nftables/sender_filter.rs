@@ -13,7 +13,7 @@ use crate::{Mac, Result};
 const PRIORITY: i32 = -310;
 
 /// Ports of one address.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct AddressPorts {
     /// The destination address.
     pub address: IpAddr,

@@ -1,10 +1,12 @@
 //! What the asking does to the host, and what it leaves behind.
 
+use std::collections::VecDeque;
 use std::fs::Permissions;
 use std::net::Ipv6Addr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
+use std::sync::mpsc::{self, RecvTimeoutError};
 
 use phalanx_integration::stdout_of;
 
@@ -82,6 +84,67 @@ fn removed_parts_are_repaired_and_let_nobody_in() {
     ] {
         stdout_of(site.host(1), Command::new("sh").args(["-c", damage]));
         assert_eq!(site.answers(Client::Stranger, Family::vip), [Answer::Silence; 4], "{damage}");
+        site.until_served(Client::Known);
+    }
+}
+
+/// A member that the router sends the VIPs to, and whose host would send their packets back until the TTL expires.
+fn routed_site() -> Site {
+    let mut site = Site::new(1);
+    set_rules(site.host(1), &rules_for(Client::Stranger, "drop"));
+    site.network.route_vips(1);
+    for family in FAMILIES {
+        ip(site.host(1), &format!("route add {} via {}", family.vip(), family.router()));
+    }
+    site.start();
+    site
+}
+
+/// Opens a connection every millisecond while `change` runs, and returns the errors that they get at once.
+fn errors_during(site: &mut Site, change: impl FnOnce(&mut Daemons)) -> Vec<ErrorKind> {
+    /// A connection is watched until this many later ones have begun.
+    const WATCHED: usize = 100;
+    let (running, ended) = mpsc::channel::<()>();
+    let connect = move || {
+        let (mut sockets, mut errors) = (VecDeque::new(), Vec::new());
+        let error_of = |socket: Socket| socket.take_error().unwrap().map(|error| error.kind());
+        for family in FAMILIES.into_iter().cycle() {
+            let vip = SocketAddr::new(family.vip(), PORT);
+            let socket = Socket::new(Domain::for_address(vip), Type::STREAM.nonblocking(), None).unwrap();
+            socket.bind(&SocketAddr::new(family.client(), 0).into()).unwrap();
+            match socket.connect(&vip.into()) {
+                Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => errors.push(error.kind()),
+                Ok(()) | Err(_) => sockets.push_back(socket),
+            }
+            errors.extend(sockets.drain(..sockets.len().saturating_sub(WATCHED)).filter_map(error_of));
+            if ended.recv_timeout(Duration::from_millis(1)) != Err(RecvTimeoutError::Timeout) {
+                break;
+            }
+        }
+        errors.extend(sockets.into_iter().filter_map(error_of));
+        errors
+    };
+    let Site { daemons, network, .. } = site;
+    std::thread::scope(|scope| {
+        let client = scope.spawn(|| network.client.enter(connect).unwrap());
+        change(daemons);
+        drop(running);
+        client.join().unwrap()
+    })
+}
+
+#[test]
+fn crash_on_a_host_that_forwards_fails_no_new_connection() {
+    let mut site = routed_site();
+    assert_eq!(errors_during(&mut site, |daemons| daemons.kill(1)), []);
+}
+
+#[test]
+fn change_of_the_bypass_on_a_host_that_forwards_fails_no_new_connection() {
+    let mut site = routed_site();
+    for bypass in ["true", "false", "[\"tcp-V4\", \"tcp-V6\"]", "false"] {
+        site.configure(1, &format!("bypass_firewall = {bypass}"));
+        assert_eq!(errors_during(&mut site, |daemons| drop(daemons.run_ok(1, &["reload"]))), [], "{bypass}");
         site.until_served(Client::Known);
     }
 }

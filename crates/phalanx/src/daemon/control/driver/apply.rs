@@ -121,15 +121,15 @@ impl ControlDriver {
     fn install(&mut self, now: Instant, selection: &Selection) {
         let planned = self.prepared.as_mut().and_then(|prepared| prepared.planned.take());
         let planned = planned.expect("the reconciler installs only a reload that was prepared");
-        self.shared
-            .firewall
-            .set_services(selection.overlay.configuration.file(), planned.iter().map(|one| &one.settings));
+        let (firewall, file) = (&self.shared.firewall, selection.overlay.configuration.file());
+        let services = || planned.iter().map(|one| &one.settings);
+        firewall.add_services(file, services());
         let result = self.core.reconfigure(now, &planned, &selection.backends.usable);
-        if result.is_err() {
+        if result.is_ok() {
+            firewall.set_services(file, services());
+        } else {
             let plan = self.core.planner().plan();
-            self.shared
-                .firewall
-                .set_services(self.state.file(), plan.services.iter().map(|one| &one.settings));
+            firewall.set_services(self.state.file(), plan.services.iter().map(|one| &one.settings));
             self.prepared = None;
         }
         self.state.finish_rebuild(result.map_err(|error| format!("{:#}", anyhow::Error::from(error))));

@@ -156,6 +156,7 @@ fn second_rule_for_the_local_table_makes_no_vip_local() {
     site.start();
     let is_local =
         |site: &Site| ip(site.host(1), &format!("route get {}", Family::V4.vip())).starts_with("local");
+    until("the hairpin has its route", || ip(site.host(1), "route show table all").contains("table 20561"));
     // As for a routed VIP, no route to the hairpin comes before the new rules.
     ip(site.host(1), "route flush table 20561");
     for priority in [32765, 0] {

@@ -11,7 +11,7 @@ step_install() {
     install_packages bind9-dnsutils bird2 build-essential conntrack curl etcd-server frr gobgpd haproxy iperf3 iproute2 \
         iputils-ping jq keepalived mariadb-server nftables nginx-light openssl patroni pdns-backend-bind pdns-server postgresql \
         python3-etcd python3-grpcio python3-venv redis-server tftpd-hpa unbound vsftpd wireguard-go wireguard-tools wrk \
-        dbus iptables python3-dbus python3-gi systemd ufw
+        dbus ethtool iptables python3-dbus python3-gi systemd ufw
     mkdir -p "$tools/bin"
     cd "$tools" || return
     # Installing the Prometheus package would start a server.

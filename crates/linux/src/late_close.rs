@@ -15,7 +15,7 @@ use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg}
 pub struct LateClose(UnixStream);
 
 impl LateClose {
-    /// The file is closed in the second round.
+    /// Postpones the closing of `file` by one round.
     pub fn new(file: impl AsFd) -> io::Result<Self> {
         let (sender, receiver) = UnixStream::pair()?;
         let files = [file.as_fd()];

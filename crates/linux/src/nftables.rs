@@ -80,8 +80,8 @@ pub(crate) struct Set {
     pub(crate) keys: Vec<Vec<u8>>,
 }
 
-/// A table that the kernel removes however the process ends. It outlasts the process's other files, also those
-/// with a [`LateClose`], so that packets which they lead to it still meet its rules.
+/// A table that the kernel removes however the process ends. After a crash, the kernel removes it last, even after
+/// the files with a [`LateClose`]. Its rules therefore apply as long as a BPF program passes packets to them.
 #[derive(Debug)]
 pub(crate) struct OwnedTable {
     name: String,

@@ -76,7 +76,7 @@ impl Needs {
         self.exempt.retain(|ports| vips.contains(&ports.address));
     }
 
-    /// Also asks about the ports that `services` need, and returns true if there are new ones.
+    /// Adds the ports of `services`, and drops the exemptions that they do not share. Returns true if either has changed.
     pub(super) fn add_services<'a>(
         &mut self,
         services: impl IntoIterator<Item = &'a ServiceSettings>,
@@ -118,8 +118,8 @@ pub(super) struct Setup {
 
 struct Device {
     tun: Tun,
-    /// After a crash, a work queue empties the BPF table that passes packets. Removing the device sleeps, which gives that queue
-    /// its turn before the nftables tables end.
+    /// After a crash, a kernel worker empties the BPF tail call table that passes packets to the firewall. The kernel sleeps
+    /// while it removes this device, so that worker runs before the nftables tables are removed.
     _late_close: LateClose,
     index: u32,
     /// The VIPs that have a route through it.

@@ -355,3 +355,68 @@ fn local_route(vip: IpAddr, device: u32) -> Route {
         ..Route::new(vip, IpNet::from(vip).prefix_len(), vec![NextHop::direct(device)])
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+    use std::ops::RangeInclusive;
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use super::*;
+
+    fn asking(ports: RangeInclusive<u16>) -> ServiceSettings {
+        ServiceSettings {
+            address: Ipv4Addr::new(192, 0, 2, 1).into(),
+            port: *ports.start(),
+            last_port: *ports.end(),
+            protocol: 6,
+            affinity: None,
+            allowed_sources: Arc::default(),
+            denied_sources: Arc::default(),
+            direct_clients: Arc::default(),
+            source: None,
+            mss: None,
+            idle: Duration::ZERO,
+            dormant: Duration::ZERO,
+            linger: Duration::ZERO,
+            reset_linger: Duration::ZERO,
+            half_open: Duration::ZERO,
+            is_stateless: false,
+            asks_firewall: true,
+            has_picks: false,
+            replicate_syn: false,
+            fragment: false,
+        }
+    }
+
+    fn bypassing(ports: RangeInclusive<u16>) -> ServiceSettings {
+        ServiceSettings { asks_firewall: false, ..asking(ports) }
+    }
+
+    #[test]
+    fn firewall_applies_to_the_present_and_the_next_services_during_a_reload() {
+        const ALL: RangeInclusive<u16> = 0..=u16::MAX;
+        const WEB: RangeInclusive<u16> = 80..=80;
+        const TLS: RangeInclusive<u16> = 443..=443;
+        let ranges = |ports: &[AddressPorts]| ports.iter().map(|one| one.range.clone()).collect::<Vec<_>>();
+        let with_exemption = || vec![asking(ALL), bypassing(WEB)];
+        // The present and the next services; whether the needs change, and the asked and the exempt ports.
+        for (present, next, expected) in [
+            (vec![asking(WEB)], vec![asking(WEB)], (false, vec![WEB], vec![])),
+            (vec![asking(WEB)], vec![asking(TLS)], (true, vec![WEB, TLS], vec![])),
+            (vec![asking(WEB)], vec![], (false, vec![WEB], vec![])),
+            (vec![asking(WEB)], vec![bypassing(WEB)], (false, vec![WEB], vec![])),
+            (vec![asking(ALL)], with_exemption(), (false, vec![ALL], vec![])),
+            (with_exemption(), with_exemption(), (false, vec![ALL], vec![WEB])),
+            (with_exemption(), vec![asking(ALL)], (true, vec![ALL], vec![])),
+            (with_exemption(), vec![asking(ALL), asking(WEB)], (true, vec![ALL, WEB], vec![])),
+        ] {
+            let mut needs = Needs::default();
+            needs.set_services(&present);
+            let has_changed = needs.add_services(&next);
+            let actual = (has_changed, ranges(&needs.asked), ranges(&needs.exempt));
+            assert_eq!(actual, expected, "from {present:?} to {next:?}");
+        }
+    }
+}

@@ -181,7 +181,7 @@ codes! {
         "To take the VIP, apply one of its services, or run `phalanx undrain --member` at that site";
     /// The problem is a warning if one has left the VIP to the other, and is then reported after 10 s.
     /// See [members do not find each other](../on-call/symptoms.md#members-do-not-find-each-other). In JSON, `peer` is the other member.
-    SplitBrain = "split_brain" Critical
+    SplitBrain = "split_brain" Critical raise_after 3
         "Two members on one LAN do not see each other, so both advertise the same VIP, or one has left it to the other"
         "Let gossip and hand-offs pass between them in both directions, and give them the same key";
     VipNotAdvertised = "vip_not_advertised" Critical raise_after 5

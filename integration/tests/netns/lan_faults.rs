@@ -4,10 +4,14 @@ use std::net::TcpListener;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use phalanx_config::HANDOFF_PORT;
 use phalanx_integration::{SOON, Site, ip, nft, text, until, within};
+use phalanx_lab::environment::Direction;
 use phalanx_lab::fault_injection::LinkFault;
-use phalanx_lab::network::SERVICE_PORT;
+use phalanx_lab::network::{INTERFACE, SERVICE_PORT};
 use serde_json::Value;
+
+use crate::lan_protocol::announce;
 
 /// Members that answer ARP or NDP for a VIP, whose client is behind their router.
 struct Lan {
@@ -247,4 +251,23 @@ fn pair_reports_the_link_and_no_split_brain() {
         lan.problems(holder, "link_unstable").len() == 2
     });
     assert!(lan.site.log(3 - holder).contains("VIP advertised"), "the members never suspected each other");
+}
+
+#[test]
+fn holder_that_demotes_itself_reports_no_split_brain() {
+    let lan = Lan::start(3, false);
+    // A member ignores other claims to a VIP that it has just acquired.
+    let holder = lan.site.agreed_holder(Duration::from_secs(4));
+    let vip = lan.site.vip(SERVICE_PORT).ip();
+    lan.set_fault(holder, &LinkFault::Port(HANDOFF_PORT, Direction::Out), true);
+    // A peer takes the VIP at once. Its own announcements fall into the holder's last second only by chance.
+    within(SOON, Duration::from_millis(20), "the holder gives up the VIP", || {
+        announce(lan.site.host(holder % 3 + 1), INTERFACE, vip, None);
+        lan.site.answered_by(holder).is_some_and(|id| id != holder)
+    });
+    until("the cause is reported", || !lan.problems(holder, "handoffs_blocked").is_empty());
+    sleep(Duration::from_secs(3));
+    for id in lan.site.ids() {
+        assert!(!lan.site.log(id).contains("split_brain"), "member {id}");
+    }
 }

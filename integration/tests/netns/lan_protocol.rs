@@ -87,22 +87,22 @@ impl Lan {
         until(&format!("the client sends to member {id}"), || self.cached() == mac);
     }
 
-    /// Broadcasts a gratuitous ARP for the VIP from the backend, with this VLAN tag.
+    /// Announces the VIP from the backend.
     fn claim(&self, vlan: Option<u8>) {
-        let backend = &self.world.backends[0];
-        let NetworkLink { index, mac: Some(Mac(mac)), .. } = link(backend, self.interface) else {
-            panic!("no MAC address")
-        };
-        let IpAddr::V4(vip) = self.file.service else { panic!("ARP is for IPv4") };
-        let tag = vlan.map_or(Vec::new(), |vlan| vec![0x81, 0, 0, vlan]);
-        let arp = [8, 6, 0, 1, 8, 0, 6, 4, 0, 1];
-        let frame = [&[0xff; 6][..], &mac, &tag, &arp, &mac, &vip.octets(), &[0; 6], &vip.octets()].concat();
-        backend
-            .netns
-            .enter(|| FrameSender::open()?.send(index, &frame))
-            .expect("a namespace")
-            .expect("a frame");
+        announce(&self.world.backends[0], self.interface, self.file.service, vlan);
     }
+}
+
+/// Broadcasts a gratuitous ARP for `vip` from `host`, with this VLAN tag.
+pub(crate) fn announce(host: &Host, interface: &str, vip: IpAddr, vlan: Option<u8>) {
+    let NetworkLink { index, mac: Some(Mac(mac)), .. } = link(host, interface) else {
+        panic!("no MAC address")
+    };
+    let IpAddr::V4(vip) = vip else { panic!("ARP is for IPv4") };
+    let tag = vlan.map_or(Vec::new(), |vlan| vec![0x81, 0, 0, vlan]);
+    let arp = [8, 6, 0, 1, 8, 0, 6, 4, 0, 1];
+    let frame = [&[0xff; 6][..], &mac, &tag, &arp, &mac, &vip.octets(), &[0; 6], &vip.octets()].concat();
+    host.netns.enter(|| FrameSender::open()?.send(index, &frame)).expect("a namespace").expect("a frame");
 }
 
 fn netlink(host: &Host) -> Netlink {

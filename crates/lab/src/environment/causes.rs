@@ -57,7 +57,7 @@ impl Cause {
             return false;
         }
         let consequences: &[Code] = match self.fault {
-            // The peers take the member's addresses at once, and it keeps them until it has demoted itself.
+            // Members that lose each other's hand-offs claim the same addresses, unless one demotes itself.
             Fault::Block(Channel::HandOffs, ..) => {
                 &[Code::SplitBrain, Code::MemberIsolated, Code::ServiceHandshakesFail]
             }

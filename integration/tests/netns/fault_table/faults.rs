@@ -153,9 +153,7 @@ impl Fault {
                 &["backend_unhealthy", "no_next_hop"]
             }
             (Self::LostRoute | Self::WrongGateway, Recipe::FloatingIp) => &["backend_unhealthy"],
-            (Self::HandOffsBlocked, Recipe::Bgp) => &["member_isolated"],
-            // The peers take the member's addresses at once, and it keeps them until it has demoted itself.
-            (Self::HandOffsBlocked, Recipe::SharedHosts) => &["member_isolated", "split_brain"],
+            (Self::HandOffsBlocked, Recipe::Bgp | Recipe::SharedHosts) => &["member_isolated"],
             // Each member suspects the other, so both claim the addresses until one cedes them.
             (Self::HandOffsBlocked, Recipe::Pair | Recipe::TwoNics | Recipe::Direct | Recipe::FloatingIp) => {
                 &["split_brain"]

@@ -1,4 +1,4 @@
-//! A brief partition between the members, in which each uses its own server and clients reach both.
+//! A partition between the members, in which each uses its own server and clients reach both.
 
 use super::*;
 
@@ -45,4 +45,18 @@ fn connections_that_open_during_a_suspicion_survive() {
 #[test]
 fn connections_that_a_standby_takes_during_a_suspicion_survive() {
     connections_change_sides("active = \"one\"\non_move = \"keep\"\npriority = { lb1 = 150, lb2 = 100 }");
+}
+
+#[test]
+fn two_holders_on_one_lan_are_a_critical_problem() {
+    let mut pair = Pair::new();
+    let _servers = pair.servers();
+    pair.start(&services(TCP_CHECK));
+    for id in MEMBERS {
+        ip(pair.host(id), &format!("route add blackhole {}", Family::V4.member(3 - id)));
+    }
+    until("a member reports the split brain", || {
+        let mut problems = MEMBERS.iter().flat_map(|id| phalanx_integration::http::problems(pair.host(*id)));
+        problems.any(|one| one["code"] == "split_brain" && one["severity"] == "critical")
+    });
 }

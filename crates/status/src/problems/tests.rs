@@ -154,7 +154,7 @@ fn pause_replaces_the_problems_that_began_with_it_until_they_outlast_it() {
     let reporter = problems.reporter();
     let start = Instant::now();
     let report = |seconds, details: &[&str]| {
-        let conditions = details.iter().map(|one| found(Code::SplitBrain, Severity::Warning, one));
+        let conditions = details.iter().map(|one| found(Code::SplitBrain, Severity::Warning, one).at_once());
         reporter.report(start + SECOND * seconds, conditions);
         problems.of(Severity::Warning)
     };
